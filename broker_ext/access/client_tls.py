@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from broker_ext.access.tls import explain_refused_key
+from broker_ext.config.text_files import existing_file
 
 
 def client_context(
@@ -34,6 +35,9 @@ def client_context(
     alpn: the protocol names to offer.
     Raises ValueError, which names the option and the file that cannot be used.
     """
+    for option, path in (("ca_file", ca_file), ("cert_file", cert_file), ("key_file", key_file)):
+        if path:
+            existing_file(f"tls: {option}", path)
     context = _trusting(ca_file, ca_path)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

@@ -31,6 +31,8 @@ _MOSQUITTO: Final = re.compile(
 _ARGON2: Final = re.compile(
     rf"\$argon2(?:id|i|d)\$(?:v=\d+\$)?m=\d+,t=\d+,p=\d+\${_BASE64}{{11,}}\${_BASE64}{{6,}}"
 )
+SHA512_CRYPT: Final = re.compile(r"\$6\$(rounds=\d+\$)?[^$]{0,16}\$[./A-Za-z0-9]{86}")
+"""The hash of crypt(3), which only amqtt's FileAuthPlugin verifies."""
 
 
 def quick_hash(password: bytes) -> str:

@@ -64,7 +64,7 @@ class DeniedUsersFile:
         ]
         if len(self.users) > LISTED_MAX:
             names.append(f"and {len(self.users) - LISTED_MAX:,} more")
-        return f"{self._file} denies {', '.join(names) or 'nobody'}"
+        return f"the file {self._file} denies {', '.join(names) or 'nobody'}"
 
     def warn_of_unmatched(self, searched: str) -> None:
         """Log the unmatched lines without their text, which may be a pasted password (P13)."""

@@ -33,11 +33,17 @@ _ANY_USER: Final = re.compile(r"[^:]+:(\S|$)")
 """Unlike a line of YAML, a user's line has no space after the colon, whatever the hash is."""
 
 
+def shown_name(user: str) -> str:
+    """Quote a user name for an error, without the password of ``user:password`` (P13)."""
+    name, colon, _ = user[:100].partition(":")
+    return repr(f"{name}:..." if colon else name)
+
+
 def check_name(user: str) -> None:
     """Raise ValueError unless a password file can hold a user name."""
     if not user or user != user.strip() or not user.isprintable() or user[0] == "#" or ":" in user:
         raise ValueError(
-            f"{user[:100]!r} is not a valid user name: a name must be printable and not "
+            f"{shown_name(user)} is not a valid user name: a name must be printable and not "
             "empty, and must not contain ':', begin with '#', or begin or end with a "
             "space"
         )

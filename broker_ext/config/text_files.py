@@ -5,6 +5,7 @@ Byte order marks, CRLF and spaces around a line are ignored, and comments may ha
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,6 +20,24 @@ BLANKS: Final = " \t\ufeff"
 
 _LINE_END: Final = re.compile(r"\r\n|\r|\n")
 _UNDECODED: Final = re.compile("[\udc80-\udcff]")
+
+
+def is_path(value: str | Path) -> bool:
+    """Whether an option's value may be quoted. A secret may stand in place of its file (P13)."""
+    path = os.path.expanduser(value)  # noqa: PTH111 - pathlib raises for an unknown user
+    directory = os.path.dirname(path)  # noqa: PTH120 - pathlib drops the "." of "./name"
+    return os.path.lexists(path) or (bool(directory.strip("/")) and os.path.isdir(directory))  # noqa: PTH112 - pathlib raises for a long name
+
+
+def existing_file(option: str, value: str | Path) -> Path:
+    """Return the path that an option names. Raises ValueError, which names the option."""
+    file = Path(os.path.expanduser(str(value)))  # noqa: PTH111 - pathlib raises for an unknown user
+    try:
+        file.stat()
+    except OSError as error:
+        where = f"{option} {value}" if is_path(value) else f"{option} must name a file"
+        raise ValueError(f"{where}: {error.strerror}") from None
+    return file
 
 
 def read_text(file: Path) -> str:
@@ -54,16 +73,19 @@ def _decoded(file: Path) -> str:
     return text.lstrip("\ufeff")  # converting a file can add a second byte order mark
 
 
-def read_lines(file: Path, *, has_trailing_comments: bool = False) -> Iterator[tuple[int, str]]:
+def read_lines(
+    file: Path, *, has_trailing_comments: bool = False, kept_comment: str | None = None
+) -> Iterator[tuple[int, str]]:
     """Yield number and text of each line that is neither blank nor a comment.
 
     has_trailing_comments: whether " #" may begin a comment. The lines keep that part, which may
         fail ``is_text``.
+    kept_comment: a comment line that is yielded, too.
     Raises ValueError.
     """
     for number, raw in enumerate(_LINE_END.split(_decoded(file)), start=1):
         line = raw.strip(BLANKS)
-        if line and not line.startswith("#"):
+        if line == kept_comment or (line and not line.startswith("#")):
             if not is_text(re.split(r"\s#", line)[0] if has_trailing_comments else line):
                 raise _not_utf8(file, number)
             yield number, line

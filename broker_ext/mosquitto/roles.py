@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from itertools import product, zip_longest
 from typing import Final, NamedTuple, TypeVar
 
+from broker_ext.access.acl_doubts import confirmed
 from broker_ext.mosquitto.dynsec import (
     RECEIVE,
     SEND,
@@ -111,7 +112,7 @@ def _text(acls: dict[str, _UserAcl], patterns: list[tuple[str, str]]) -> str:
             blocks.append((f"user {name}\n" if name else "") + "".join(lines))
     if patterns:
         blocks.append("".join(f"pattern {access} {topic}\n" for access, topic in patterns))
-    return "\n".join(blocks) or "pattern deny #\n"
+    return confirmed("\n".join(blocks)) or "pattern deny #\n"
 
 
 # ---------------------------------------------------------------------------------------- one user

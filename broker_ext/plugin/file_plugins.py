@@ -7,7 +7,6 @@ reloaded together with the files of the ``access`` options.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from pathlib import Path
 
 from amqtt.contexts import Action, BaseContext
 from amqtt.plugins.base import BaseAuthPlugin, BaseTopicPlugin
@@ -16,6 +15,7 @@ from amqtt.session import Session as AmqttSession
 from broker_ext.access.acl import AclFile, Permissions
 from broker_ext.access.hashes import Hashes
 from broker_ext.access.passwords import PasswordFile
+from broker_ext.config.text_files import existing_file
 from broker_ext.plugin.passwords import verify_session
 from broker_ext.plugin.views import SessionView
 
@@ -31,7 +31,8 @@ class PasswordFilePlugin(BaseAuthPlugin):
 
     def __init__(self, context: BaseContext) -> None:
         super().__init__(context)
-        self.file = PasswordFile(Path(self._get_config_option("password_file")), Hashes())
+        file = existing_file("password_file", self._get_config_option("password_file"))
+        self.file = PasswordFile(file, Hashes())
 
     async def authenticate(self, *, session: AmqttSession) -> bool:
         return await verify_session(self.file, session)
@@ -51,7 +52,7 @@ class AclFilePlugin(BaseTopicPlugin):
 
     def __init__(self, context: BaseContext) -> None:
         super().__init__(context)
-        self.file = AclFile(Path(self._get_config_option("acl_file")))
+        self.file = AclFile(existing_file("acl_file", self._get_config_option("acl_file")))
 
     def acl_for(self, view: SessionView) -> Permissions:
         """Return the permissions of a client. Our broker asks this, not ``topic_filtering``."""

@@ -8,12 +8,14 @@ one sentence that ends with its cure. A mistake that only locks clients out is a
 from __future__ import annotations
 
 import inspect
+import ssl
 from collections.abc import Collection, Iterator, Mapping
+from itertools import permutations
 from pathlib import Path
 from typing import Any, Final
 
 from amqtt.contexts import ListenerType
-from amqtt.plugins.authentication import AnonymousAuthPlugin
+from amqtt.plugins.authentication import AnonymousAuthPlugin, FileAuthPlugin
 from amqtt.plugins.base import BaseAuthPlugin, BaseTopicPlugin
 from amqtt.plugins.topic_checking import TopicAccessControlListPlugin
 
@@ -29,6 +31,7 @@ from broker_ext.plugin.authenticators import (
     JWT_PLUGIN,
     is_certificate_plugin,
     is_undeclared,
+    verifies_no_name,
 )
 from broker_ext.plugin.http_replies import is_http_plugin
 from broker_ext.plugin.passwords import Users
@@ -63,13 +66,40 @@ class Refusals:
         """Raise ValueError at the first hole in the plugins or the listeners."""
         for refusal in self._refusals(tls):
             raise ValueError(refusal)
+        self.check_crls(tls)
+
+    def check_crls(self, tls: Mapping[str, Tls]) -> None:
+        """Raise ValueError if a certificate that one listener revokes would get in on another."""
+        for name, other in permutations([name for name in self._served if name in tls], 2):
+            listener, crl_file = self._served[other], self._served[name].options.crl_file
+            uses_certificates = tls[other].context.verify_mode == ssl.CERT_REQUIRED or (
+                tls[other].asks_for_certificate
+                and (
+                    listener.options.request_certificate
+                    or any(map(is_certificate_plugin, listener.verifiers))
+                )
+            )
+            is_unchecked = uses_certificates and not listener.options.crl_file
+            if crl_file and is_unchecked and tls[name].cas & tls[other].cas:
+                raise ValueError(
+                    f"a certificate that listener {name!r} revokes would get in on listener "
+                    f"{other!r}, which trusts the same CA: under access.listeners.{other}, add "
+                    f"`crl_file: {crl_file}`, or a file with a CRL of each CA of that listener"
+                )
 
     def check_acl(self, listeners: Collection[str], file: Path, acl: Acl) -> None:
         """Raise ValueError if a client of some listeners could choose its own rights in an ACL."""
         served = {name: one for name, one in self._served.items() if name in listeners}
         if acl.has_rules_for_users:
-            for refusal in self._claimed_names(str(file), served):
+            for refusal in self._claimed_names(f"the ACL file {file}", served):
                 raise ValueError(refusal)
+        has_guests = self._protection.host is not None or any(map(_has_guests, served.values()))
+        if served and not has_guests and acl.denies_only_guests:
+            raise ValueError(
+                f"the ACL file {file} has a `topic deny` line above its first `user` line, which "
+                "applies only to anonymous clients, and none can connect: write `pattern deny` to "
+                "limit the patterns, move the line below a `user` line, or delete it"
+            )
         has_login = self._protection.host is not None or any(
             listener.has_login for listener in served.values()
         )
@@ -78,8 +108,9 @@ class Refusals:
         for name, listener in served.items():
             if not (listener.binds_client_ids or self._protection.admits_nobody(name)):
                 raise ValueError(
-                    f"{file} grants topics by %c, but the clients of listener {name!r} may choose "
-                    'any client id: use %u, or start with `client_ids: {"*": ["%u"]}` under '
+                    f"the ACL file {file} grants topics by %c, but the clients of listener "
+                    f"{name!r} may choose any client id: use %u, or start with "
+                    '`client_ids: {"*": ["%u"]}` under '
                     f'access.listeners.{name}, or with `{{"*": ["*"]}}` to allow any id'
                 )
 
@@ -89,7 +120,7 @@ class Refusals:
             yield from self._open_defaults(plugin, section)
         yield from self._added_listener()
         for name, listener in self._served.items():
-            yield from self._web_pages(name, listener)
+            yield from self._no_login(name, listener)
             yield from self._ban_lists(name, listener)
             yield from self._certificates(name, tls.get(name))
 
@@ -112,12 +143,20 @@ class Refusals:
                 f"`default: {{bind: null}}`, or `default: {{bind: {bind}}}` to keep that listener"
             )
 
-    def _web_pages(self, name: str, listener: ListenerProtection) -> Iterator[str]:
-        options = listener.options
+    def _no_login(self, name: str, listener: ListenerProtection) -> Iterator[str]:
+        options, config = listener.options, self._configs[name]
         is_intended = options.allow_anonymous or self._invites_guests
         is_open = listener.is_open and not (listener.has_login or options.require_certificate)
-        if self._configs[name].type == ListenerType.WS and is_open and not is_intended:
+        if is_intended or not is_open:
+            return
+        if config.type == ListenerType.WS:
             yield f"any web page in a browser could connect to listener {name!r}: {_login(name)}"
+        if config.ssl and any(vars(config)[option] for option in CA_OPTIONS):
+            yield (
+                f"listener {name!r} has a CA, but would admit anybody without a certificate: under "
+                f"access.listeners.{name}, add `require_certificate: true` or a login, or "
+                "`allow_anonymous: true` if you intend that"
+            )
 
     def _ban_lists(self, name: str, listener: ListenerProtection) -> Iterator[str]:
         """Unlike a password file, tokens and methods have no opinion on an ordinary password."""
@@ -168,8 +207,8 @@ class Refusals:
                 )
         elif crl_file := self._served[name].options.crl_file:
             yield (
-                f"{crl_file} would revoke nothing, because listener {name!r} asks for no client "
-                f"certificate: add `require_certificate: true` under access.listeners.{name}"
+                f"the CRL {crl_file} would revoke nothing, because listener {name!r} asks for no "
+                f"client certificate: add `require_certificate: true` under access.listeners.{name}"
             )
 
     # --------------------------------------------------------------------------------- plugins
@@ -188,6 +227,10 @@ class Refusals:
                 )
         elif _is_jwt_plugin(plugin) and not getattr(options, "secret_key", True):
             yield f"{name} has an empty secret_key, so anybody could sign a token: set the key"
+        elif type(plugin) is FileAuthPlugin and not plugin._get_config_option("password-file"):
+            # a program that creates amqtt's Broker may give the plugin its users instead of a file
+            if self._stated or "password_file" in section:
+                yield f"the password_file of {name} is empty: name a file, or remove the plugin"
         elif is_certificate_plugin(plugin) and is_undeclared(plugin):
             yield (
                 f"{name} overrides authenticate() of UserAuthCertPlugin, which verifies only the "
@@ -198,8 +241,9 @@ class Refusals:
             publishers = plugin._get_config_option("publish-acl", None) or {}
             if not (publishers or all(one.options.acl_file for one in self._served.values())):
                 yield (
-                    f"{name} has no publish_acl, so every client could publish to every topic: "
-                    'list the topics of each user, as in `publish_acl: {sensor: ["sensors/#"]}`'
+                    f"the publish_acl of {name} is missing or empty, so every client could publish "
+                    "to every topic: list the topics of each user, as in "
+                    '`publish_acl: {sensor: ["sensors/#"]}`'
                 )
             if {*publishers, *(plugin._get_config_option("acl", None) or ())} - {"anonymous"}:
                 yield from self._claimed_names(name, self._served)
@@ -260,11 +304,19 @@ class Refusals:
             )
 
 
+def _has_guests(listener: ListenerProtection) -> bool:
+    """Whether a client may get in without a verified user name."""
+    is_closed = listener.unverified is Unverified.REFUSE
+    return not listener.options.user_from and (
+        not is_closed or any(map(verifies_no_name, listener.verifiers))
+    )
+
+
 def _login(listener: str) -> str:
     """Name one listener, since ``allow_anonymous`` directly under ``access`` opens the others."""
     return (
-        f"under access.listeners.{listener}, add a password_file, jwt or user_from, or "
-        "`allow_anonymous: true` if you intend that"
+        f"under access.listeners.{listener}, add a password_file, jwt, or user_from with "
+        "require_certificate, or `allow_anonymous: true` if you intend that"
     )
 
 

@@ -166,7 +166,7 @@ class Kind:
 def _write_acl(directory: Path) -> Path:
     """Write rules for many users. The fleet's own user is allowed by the last pattern."""
     rules = [f"user user-{n}\ntopic read d/{n}/#\ntopic write d/{n}/up" for n in range(ACL_USERS)]
-    rules += [f"user {USER.decode()}\ntopic deny d/secret", "pattern d/%u/#", "pattern f/#"]
+    rules += [f"user {USER.decode()}\ntopic deny d/secret\n", "pattern d/%u/#", "pattern f/#"]
     (directory / "acl").write_text("\n".join(rules))
     return directory / "acl"
 

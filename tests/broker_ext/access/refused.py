@@ -110,7 +110,7 @@ NAME_CURES = [on("default", ACL, **LOGIN), on("default", ACL, allow_anonymous=Tr
 
 ADDED = "no listener is named 'default'"
 CLAIMS = "has rules for users, but the clients of listener 'default' could claim any name"
-CHOOSES = "acl grants topics by %c, but the clients of listener 'default' may choose"
+CHOOSES = "the ACL file acl grants topics by %c, but the clients of listener 'default' may choose"
 WEB_PAGE = "any web page in a browser could connect to listener 'web'"
 PLAIN_TEXT = "would be used as plain text"
 OWN_CA = "'partners' has a CA of its own, but would also trust the cafile of 'default'"
@@ -126,6 +126,19 @@ def slip(lines, cure):
     return Case(text, PROTECTED | {"acl": lines})
 
 
+def doubt(lines, cure, *corrected):
+    """The last line is doubtful, and the comment that confirms it is always a cure."""
+    before, _, last = lines.rpartition("\n")
+    cures = [{"acl": text} for text in (*corrected, f"{before}\n# as written\n{last}")]
+    return Case(f"acl:{len(lines.splitlines())}: {cure}", PROTECTED | {"acl": lines}, cures)
+
+
+def two_with_one_ca(**second):
+    return {"access": {"listeners": {"default": MTLS | CRL, "second": MTLS | second}}}
+
+
+CRL = {"crl_file": "ca.crl"}
+ALL = "pattern readwrite #\n"
 CASES = {
     "added listener, login": added(**LOGIN),
     "added listener, certificate": added(require_certificate=True, allow_anonymous=True),
@@ -163,7 +176,7 @@ CASES = {
         [on("default", **LOGIN), on("default", allow_anonymous=True)],
     ),
     "no publish_acl": Case(
-        "has no publish_acl",
+        "publish_acl of TopicAccessControlListPlugin is missing or empty",
         {"plugins": FILE_AUTH | {ACL_PLUGIN: {"acl": {"sensor": ["a"]}}}},
         [{"plugins": FILE_AUTH | {ACL_PLUGIN: FOR_SENSORS}}, {"access": ACL}],
     ),
@@ -190,6 +203,49 @@ CASES = {
     "invisible character": slip("topic a\npattern deny a/b\u200b", "retype it"),
     "comment": slip("topic a\nuser alice # intern", "put the comment on a line of its own"),
     "quotes": slip('topic a\npattern deny "a/b"', "remove the quotes"),
+    "star": doubt(ALL + "pattern deny a/*", r"\* is no wildcard", ALL + "pattern deny a/#"),
+    "two filters": doubt(ALL + "pattern deny a/x b/y", "the rest of the line is one topic filter"),
+    "colon": doubt(ALL + "user alice:", "the rest of the line is one name", ALL + "user alice"),
+    "pattern for one user": doubt(
+        "user alice\npattern #",
+        "a `pattern` line applies to every user",
+        "user alice\ntopic #",
+        "pattern #\nuser alice",
+    ),
+    "denial for guests": Case(
+        "the ACL file acl has a `topic deny` line above its first `user` line",
+        PROTECTED | {"acl": "topic deny a/#\n" + ALL},
+        [
+            {"acl": "pattern deny a/#\n" + ALL},
+            {"acl": ALL + "user alice\ntopic deny a/#"},
+            on("default", LOGIN | ACL, allow_anonymous=True),
+        ],
+    ),
+    "CRL on one listener": Case(
+        "that listener 'default' revokes would get in on listener 'second'.*`crl_file: ca.crl`",
+        {"listeners": {"default": TLS, "second": TCP}, **two_with_one_ca()},
+        [two_with_one_ca(**CRL), on("default", LOGIN, **MTLS, **CRL)],
+    ),
+    "CA without a login": Case(
+        "listener 'default' has a CA, but would admit anybody",
+        {"listeners": {"default": TLS}, "plugins": BARE},
+        [
+            on("default", require_certificate=True),
+            on("default", **LOGIN),
+            on("default", allow_anonymous=True),
+        ],
+    ),
+    "empty file of amqtt": Case(
+        "the password_file of FileAuthPlugin is empty",
+        {"plugins": {name: {"password_file": ""} for name in FILE_AUTH}},
+        [{"plugins": FILE_AUTH}],
+    ),
+    "null": Case(
+        "acl_file is empty; it must be text: give the option a value, or remove its line",
+        {"access": LOGIN | {"acl_file": None}},
+        [{"access": LOGIN}],
+        FROM_A_FILE,
+    ),
     "empty file": Case(
         "access.password_file is empty", {"access": {"password_file": ""}}, [{"access": LOGIN}]
     ),

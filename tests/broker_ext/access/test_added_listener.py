@@ -66,7 +66,7 @@ def test_a_default_without_an_address_opens_nothing_and_causes_no_warning():
         (DEVICES | {"default": {"bind": "127.0.0.1:1883"}}, CERTIFIED, ()),
         (DEVICES, CERTIFIED, ("--bind", TCP["bind"])),
         (DEVICES, {"listeners": {"devices": MTLS, "default": GUESTS}}, ()),
-        (DEVICES, {}, ()),
+        ({"devices": DEVICES["devices"] | {"cafile": None}}, {}, ()),
         ({}, {}, ()),
     ],
 )

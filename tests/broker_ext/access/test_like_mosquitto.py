@@ -6,6 +6,7 @@ from itertools import product
 
 import pytest
 
+from broker_ext.access.acl_doubts import confirmed
 from broker_ext.wire import Puback, Publish
 from tests.broker_ext.access.deployment import (
     ANY_ID,
@@ -106,7 +107,8 @@ async def test_acl_files_grant_the_same_permissions_as_in_mosquitto(seeds):
     write("passwd", users("root", *NAMES))
     sizes = set()
     for seed in seeds:
-        write("acl", acl_file(random.Random(seed)))  # noqa: S311 - it has to repeat
+        text = acl_file(random.Random(seed))  # noqa: S311 - it has to repeat
+        write("acl", confirmed(text))
         files = {"acl_file": "acl"} | ({"password_file": "passwd"} if seed % 3 else {})
         options = "".join(f"{option} {file}\n" for option, file in files.items())
         async with mosquitto(port := free_port(), options + "allow_anonymous true\n"):

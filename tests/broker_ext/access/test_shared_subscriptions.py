@@ -7,6 +7,7 @@ from amqtt.plugins.base import BaseTopicPlugin
 
 from broker_ext import DurableSessionPlugin
 from broker_ext.access.acl import read_acl
+from broker_ext.access.acl_doubts import confirmed
 from broker_ext.plugin.topic_checks import TopicChecks
 from broker_ext.plugin.views import SessionView
 from broker_ext.sessions.groups.member import GroupRecord
@@ -46,7 +47,7 @@ ACCESS = {"acl_file": "acl", "password_file": "passwd"}
 def test_joining_needs_read_access_to_some_topics_or_with_shards_to_all(
     rules, topic_filter, reads, has_shards
 ):
-    acl = read_acl(write("acl", f"user ann\n{rules}\n"))
+    acl = read_acl(write("acl", confirmed(f"user ann\n{rules}\n")))
     checks = TopicChecks([], None, has_shards=has_shards)
     checks.factories.append(lambda _: acl.of(b"ann", b"phone"))
     permissions = checks.acl_of(SessionView())
@@ -59,7 +60,7 @@ def test_joining_needs_read_access_to_some_topics_or_with_shards_to_all(
 @pytest.mark.parametrize("was_member", [False, True])
 async def test_a_client_without_read_access_leaves_the_backlog_alone(was_member):
     write("passwd", users("worker", "sensor"))
-    write("acl", WORKER + "pattern read jobs/#\n")
+    write("acl", "pattern read jobs/#\n" + WORKER)
     async with deployed(access=ACCESS) as broker:
         worker, sensor = await broker.login(b"worker"), await broker.login(b"sensor")
         await worker.subscribe(JOBS)
@@ -142,7 +143,7 @@ async def test_a_denied_message_waits_for_a_member_with_other_rights(
 
 async def give_jobs_to(broker, user):
     for_all = "pattern read jobs/any\npattern readwrite news\n"
-    write("acl", f"{WORKER}{for_all}user {user}\ntopic read jobs/print\n")
+    write("acl", f"{for_all}{WORKER}user {user}\ntopic read jobs/print\n")
     await broker.reload()
 
 

@@ -11,8 +11,10 @@ from pwdlib import PasswordHash
 from pwdlib.hashers.argon2 import Argon2Hasher
 from typer.testing import CliRunner, Result
 
-from broker_ext.access.hashes import Hashes
+from broker_ext.access.hashes import Hashes, quick_hash
 from broker_ext.cli import app
+
+HASH = quick_hash(b"pw")
 
 
 @pytest.fixture
@@ -33,7 +35,7 @@ def verifies(file: Path, user: str, password: str) -> bool:
 def test_a_user_is_added_changed_and_deleted_and_the_rest_stays(file: Path) -> None:
     assert passwd(file, "alice").output == f"alice is added to {file}\n"
     assert file.stat().st_mode & 0o777 == 0o600
-    file.write_text("# people\nbob:some hash\n" + file.read_text())
+    file.write_text(f"# people\nbob:{HASH}\n" + file.read_text())
     assert passwd(file, "alice", typed="another one\r\n").output == (
         f"alice is changed in {file}\n"
         "`amqtt-durable reload` disconnects the clients that used an old password.\n"
@@ -42,14 +44,14 @@ def test_a_user_is_added_changed_and_deleted_and_the_rest_stays(file: Path) -> N
     deleted = passwd(file, "alice", "--delete")
     assert deleted.exit_code == 0
     assert "stay online. `amqtt-durable reload` disconnects them" in deleted.output
-    assert file.read_text() == "# people\nbob:some hash\n"
+    assert file.read_text() == f"# people\nbob:{HASH}\n"
     again = passwd(file, "alice", "--delete")
     assert again.exit_code == 1
     assert "has no user 'alice'" in again.output
 
 
 def test_generated_passwords_replace_those_of_their_users_only(file):
-    file.write_text("bob:some hash\na:old hash\n")
+    file.write_text(f"bob:{HASH}\na:old hash\n")
     done = passwd(file, "--generate", "a", "b")
     assert done.stderr.splitlines() == [
         "amqtt-durable: warning: the old password of a is replaced",
@@ -57,7 +59,7 @@ def test_generated_passwords_replace_those_of_their_users_only(file):
     ]
     printed = dict(line.split(":") for line in done.stdout.split())
     stored = dict(line.split(":") for line in file.read_text().splitlines())
-    assert (stored.pop("bob"), file.read_text().count("\n")) == ("some hash", 3)
+    assert (stored.pop("bob"), file.read_text().count("\n")) == (HASH, 3)
     assert list(stored) == list(printed) == ["a", "b"]
     assert all(map(Hashes().is_quick, stored.values()))
     assert Hashes().verify(printed["a"].encode(), stored["a"])
@@ -125,12 +127,12 @@ def test_a_file_that_is_mounted_alone_is_written_in_place(file, monkeypatch):
     def refuse(*_):
         raise OSError(errno.EBUSY, "as rename(2) answers for a mount point")
 
-    file.write_text("# people\nbob:some hash\n")
+    file.write_text(f"# people\nbob:{HASH}\n")
     monkeypatch.setattr(Path, "replace", refuse)
     assert passwd(file, "--generate", "alice").exit_code == 0
-    assert file.read_text().startswith("# people\nbob:some hash\nalice:$7$")
+    assert file.read_text().startswith(f"# people\nbob:{HASH}\nalice:$7$")
     assert passwd(file, "alice", "--delete").exit_code == 0
-    assert file.read_text() == "# people\nbob:some hash\n"
+    assert file.read_text() == f"# people\nbob:{HASH}\n"
     assert list(file.parent.iterdir()) == [file]
 
 
@@ -163,7 +165,31 @@ def test_another_kind_of_file_is_not_changed(file, text, words):
 @pytest.mark.parametrize(
     "text", ["bob:plain\ncarol:\n", "bob: $6$salt$hash\nstray\n", "stray\nbob:$argon2id$v=19$\n"]
 )
-def test_a_password_file_with_bad_lines_can_be_edited(file, text):
+def test_a_password_file_with_bad_lines_is_edited_but_the_command_fails(file, text):
     file.write_text(text)
-    assert passwd(file, "--generate", "alice").exit_code == 0
+    done = passwd(file, "--generate", "alice")
+    assert (done.exit_code, done.stdout[:6]) == (1, "alice:")
     assert file.read_text().startswith(f"{text}alice:")
+
+
+@pytest.mark.parametrize("words", [["bob", "--delete"], ["bob", "--generate"], ["bob"]])
+def test_a_change_that_cannot_take_effect_is_no_success(file, words):
+    file.write_text(f"oops\nbob:{HASH}\nalice:{HASH}\n")
+    done = passwd(file, *words)
+    assert done.exit_code == 1
+    assert f"{file}:1: expected user:hash; your change is saved, but has no effect" in done.stderr
+    assert f"bob:{HASH}" not in file.read_text()
+
+
+@pytest.mark.parametrize("text", ["bob:plain\n", f"carol:$6$salt${'a' * 86}\nbob:old\n"])
+def test_a_repair_and_an_edit_of_the_crypt_hashes_of_amqtt_succeed(file, text):
+    file.write_text(text)
+    assert passwd(file, "bob", "--generate").exit_code == 0
+
+
+@pytest.mark.parametrize("words", [[], ["--generate"], ["--delete"]])
+def test_a_password_in_the_user_name_is_not_repeated(file, words):
+    done = passwd(file, "carol:SECRET", *words)
+    assert done.exit_code == 1
+    assert "'carol:...'" in done.output
+    assert "SECRET" not in done.output

@@ -63,7 +63,7 @@ def test_the_default_window_fits_mosquitto_before_mqtt_5():
         ({"topics": [{"pattern": "a", "qos": 3}]}, "qos is 3; it must be 0 to 2"),
         ({"topics": [{"pattern": "a", "direction": "up"}]}, "one of out, in, both"),
         ({"topics": [{"pattern": "a", "prefix": "b"}]}, "no option 'prefix'"),
-        ({"password": "secret"}, "did you mean 'password_file'"),
+        ({"password": "secret"}, "give that file's path as password_file"),
         ({"password_file": "file"}, "password_file without username"),
         ({"tls": {"ca_file": "ca.crt"}}, "tls needs an mqtts:// or wss:// address"),
         ({"addresses": ["mqtts://hub"], "tls": {"alpn": [""]}}, "a name in alpn"),

@@ -52,7 +52,9 @@ async def test_clients_that_connect_see_the_new_certificate(
         new = make_certificate(folder)
         new.client.minimum_version = new.client.maximum_version = version
         shutil.copy(new.certfile, cert)
-        await reload("listener 'default' keeps its certificate: ")  # the key does not match yet
+        await reload(
+            "listener 'default' keeps its previous TLS files: "
+        )  # the key does not match yet
         await broker.dial(tls=certificate.client)
         shutil.copy(new.keyfile, key)
         await reload("listener 'default' has reloaded its certificate")

@@ -1,0 +1,53 @@
+"""Finds the lines of an ACL file that are valid, but probably allow more than their author meant.
+
+Each such line can also be intended: `site/Hall A/door` looks like two topic filters. The comment
+AS_WRITTEN above the line says so, and Mosquitto can still read the file.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+AS_WRITTEN: Final = "# as written"
+
+_DENY: Final = r"(topic|pattern)\s+deny\s+"
+_DOUBTS: Final = {
+    _DENY + r".*(\*(/|$)|(?<=[\s/])\*)": "* is no wildcard: write + or #",
+    _DENY + r".*/.*[\s,;].*/": "the rest of the line is one topic filter: give each its own line",
+    _DENY + r"(.*/)?%[UC](/|$)": "only %u and %c are replaced: write them in a `pattern` line",
+    r"user\s+(.*[:;]$|[^=]*,[^=]*$|\*$)": "the rest of the line is one name: write only the name",
+}
+_GRANTS_TO_ALL: Final = re.compile(r"pattern\s+(?!deny\s|.*%[uc])")
+_IS_FOR_ALL: Final = (
+    "a `pattern` line applies to every user: write `topic` for this user alone, or move the line "
+    "above the first `user` line"
+)
+
+
+def doubtful_lines(lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str]]:
+    """Yield the number of each doubtful line, and the doubt with its cure.
+
+    lines: the numbered lines of a file, without other comments than AS_WRITTEN.
+    """
+    previous, previous_number, is_under_user = "", 0, False
+    for number, line in lines:
+        # after a blank line or a comment, patterns are a section of their own
+        is_adjacent = number == previous_number + 1 or previous.startswith("user")
+        is_under_user = line.startswith("user") or (is_under_user and is_adjacent)
+        if previous != AS_WRITTEN:
+            if doubt := next((text for slip, text in _DOUBTS.items() if re.match(slip, line)), ""):
+                yield number, f"{doubt}, or put the line `{AS_WRITTEN}` above it if you intend that"
+            elif is_under_user and _GRANTS_TO_ALL.match(line):
+                yield number, _IS_FOR_ALL
+        previous, previous_number = line, number
+
+
+def confirmed(text: str) -> str:
+    """Return the text of a generated ACL file, with AS_WRITTEN above each doubtful line."""
+    lines = dict(enumerate(text.split("\n"), start=1))
+    rules = [(n, line.strip()) for n, line in lines.items() if line.strip()[:1] not in ("", "#")]
+    for number, _ in doubtful_lines(rules):
+        lines[number] = f"{AS_WRITTEN}\n{lines[number]}"
+    return "\n".join(lines.values())

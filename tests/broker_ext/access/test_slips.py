@@ -1,0 +1,186 @@
+"""Ordinary slips in access files and options are reported, and quote no secret."""
+
+import asyncio
+import logging
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from amqtt.errors import BrokerError
+
+from broker_ext import DurableBroker
+from broker_ext.access.acl import read_acl
+from broker_ext.access.acl_doubts import confirmed
+from broker_ext.admin.client import readiness
+from broker_ext.mosquitto.conf import read_conf
+from broker_ext.mosquitto.translate import translate
+from tests.broker_ext.access.deployment import (
+    FILE_AUTH,
+    FILES,
+    MTLS,
+    TCP,
+    TLS,
+    Authority,
+    deployed,
+    output_of,
+    read,
+    users,
+    write,
+)
+from tests.broker_ext.access.refused import CRL, LOGIN, on
+from tests.support.amqtt_broker import DURABLE
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
+SECRET = "SECRETxyzSECRETxyzSECRETxyz"  # noqa: S105
+JWT = {"issuer": "https://login.example.com", "audience": "mqtt"}
+
+
+async def warns_of_access():
+    report = await asyncio.to_thread(readiness, Path("data"))
+    return any(one["name"] == "access" and one["state"] == "warning" for one in report["checks"])
+
+
+async def test_health_warns_while_a_changed_file_cannot_be_loaded():
+    write("passwd", users("alice"))
+    write("acl", "pattern #")
+    async with deployed(access=FILES) as broker:
+        assert not await warns_of_access()
+        write("passwd", users("alice") + "oops\n")
+        assert await warns_of_access()
+        await broker.reload("reload_failed")
+        write("passwd", users("alice"))
+        assert not await warns_of_access()
+        write("acl", "oops")
+        await broker.reload("reload_failed")
+        assert await warns_of_access()
+        write("acl", "pattern #")
+        await broker.reload()
+        assert not await warns_of_access()
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        "topic deny secret*",
+        "pattern deny */keys",
+        "topic deny secret/x,secret/y",
+        "topic deny secret/x, private/y",
+        "pattern deny keys/%U",
+        "user alice,bob",
+        "user *",
+        "user alice\n\npattern #",
+        "user alice\ntopic a\npattern read b",
+    ],
+)
+def test_a_doubtful_line_is_refused_unless_it_is_confirmed(lines):
+    text = f"pattern news\n{lines}"
+    with pytest.raises(ValueError, match=f"^acl:{len(text.splitlines())}: "):
+        read_acl(write("acl", text))
+    assert read_acl(write("acl", confirmed(text))).patterns
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "user alice\ntopic a\n\npattern read $SYS/#",
+        "user alice\ntopic a\n# for all\npattern read news",
+        "user alice\ntopic a\npattern write a/%u\npattern deny b",
+        "user CN=alice, O=example\ntopic deny rooms/living room\ntopic read site/Hall A/door",
+        "topic deny secret/#\npattern sensors/%u",
+        "topic read #\ntopic deny secret/#\nuser admin\ntopic #",
+    ],
+)
+def test_a_common_acl_is_not_doubted(text):
+    assert not read_acl(write("acl", text)).denies_only_guests
+
+
+def test_a_denial_above_the_users_is_doubted_beside_their_grants():
+    assert read_acl(write("acl", "topic deny secret/#\nuser alice\ntopic #")).denies_only_guests
+
+
+@pytest.mark.parametrize("trust", ["cafile", "capath"])
+async def test_a_crl_of_another_ca_is_refused_even_with_the_same_name(ca, trust, monkeypatch):
+    device, listener = ca.issue("device"), TLS
+    if trust == "capath":
+        Path("cas").mkdir()  # noqa: ASYNC240
+        write("cas/ca.pem", read("ca.crt"))
+        output_of("openssl", "rehash", "cas")
+        listener = TLS | {"cafile": None, "capath": "cas"}
+    Path("other").mkdir()  # noqa: ASYNC240
+    with monkeypatch.context() as inside:
+        inside.chdir("other")
+        Authority("ca").revoke()
+    options = {"listeners": {"default": listener}, **on("default", **MTLS, **CRL)}
+    async with deployed(**options) as broker:
+        write("ca.crl", read("other/ca.crl"))
+        assert "no CA of the listener has signed" in str(await broker.reload("reload_failed"))
+        assert await broker.admits(None, tls=device)
+    with pytest.raises(BrokerError, match="no CA of the listener has signed"):
+        async with DurableBroker("data", **options):
+            pass
+
+
+def test_an_import_gives_a_crl_to_each_listener_with_the_same_ca():
+    tls = "certfile server.crt\nkeyfile server.key\nuse_identity_as_username true\ncafile "
+    text = f"listener 1\n{tls}ca\ncrlfile crl\nlistener 2\n{tls}ca\nlistener 3\n{tls}other\n"
+    translation = translate(read_conf(write("mosquitto.conf", text)))
+    listeners = translation.options["access"]["listeners"].values()
+    assert ["crl_file" in one for one in listeners] == [True, True, False]
+
+
+@pytest.mark.usefixtures("ca")
+@pytest.mark.parametrize(
+    ("option", "options"),
+    [
+        ("listeners.default.keyfile", {"listeners": {"default": TLS | {"keyfile": SECRET}}}),
+        ("keyfile", {"listeners": {"default": TLS | {"keyfile": f"/{SECRET * 60}"}}}),
+        ("keyfile", {"listeners": {"default": TLS | {"keyfile": f"~{SECRET}/a+b"}}}),
+        ("access.password_file", {"access": {"password_file": f"alice:{SECRET}"}}),
+        ("access.listeners.default.acl_file", on("default", acl_file=SECRET)),
+        ("jwt: key_file", {"access": {"jwt": JWT | {"key_file": SECRET}}}),
+        (
+            "password_file",
+            {"config": {"plugins": {name: {"password_file": SECRET} for name in FILE_AUTH}}},
+        ),
+    ],
+)
+async def test_a_secret_in_place_of_a_file_is_not_quoted(option, options, caplog):
+    with pytest.raises(BrokerError, match=f"{option} must name a file") as refused:
+        async with DurableBroker("data", bind=TCP["bind"], **options):
+            pass
+    assert "SECRET" not in f"{refused.value}{caplog.text}"
+
+
+@pytest.mark.parametrize(
+    ("name", "is_created"), [(SECRET, False), ("SECRET", True), ("./the_long_name_of_a_file", True)]
+)
+async def test_a_token_in_place_of_its_file_is_not_logged(name, is_created, caplog):
+    caplog.set_level(logging.INFO)
+    write("passwd", users("alice"))
+    async with deployed(access=LOGIN, admin=TCP | {"token_file": name}):
+        assert Path(name).exists() == is_created  # noqa: ASYNC240
+    assert "SECRET" not in caplog.text
+    assert ("admin.token_file must name a file" in caplog.text) != is_created
+
+
+def test_the_hint_for_a_token_asks_for_a_file():
+    with pytest.raises(ValueError, match=r"put the value in a file, .* as token_file"):
+        DurableBroker(config={"plugins": {DURABLE: {"admin": {"token": SECRET}}}})
+
+
+def test_an_unset_variable_is_no_configuration():
+    with pytest.raises(ValueError, match=r"config is None.*config=\{\}"):
+        DurableBroker(config=None)
+    DurableBroker(config={})
+
+
+@pytest.mark.thorough
+def test_run_says_whom_the_broker_admits():
+    program = (
+        "import asyncio, broker_ext\n"
+        "broker_ext.DurableBroker('data', bind='127.0.0.1:0').run(asyncio.sleep(0))"
+    )
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert b"listener 'default' admits anyone" in ended.stderr
