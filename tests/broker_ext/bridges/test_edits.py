@@ -1,5 +1,6 @@
 """A bridge keeps its backlog when the operator edits a pattern, or renames the bridge."""
 
+import re
 from unittest.mock import AsyncMock
 
 import pytest
@@ -7,7 +8,8 @@ import pytest
 from broker_ext.config.bridges import BRIDGE_PREFIX, bridges_settings
 from broker_ext.config.filters import filter_rules
 from broker_ext.history.followers import UNUSED_S
-from broker_ext.wire import Pubcomp, Publish, Pubrec, Pubrel
+from broker_ext.wire import Pingreq, Pingresp, Puback, Pubcomp, Publish, Pubrec, Pubrel, Unsubscribe
+from storage.topics.filters import matches
 from tests.broker_ext.bridges.steps import (
     IN,
     OUT,
@@ -59,11 +61,12 @@ async def backlog(edge, session=SESSION):
         ("up/#", ["up/a/#", "up/b/#"], TOPICS),
         ("up/#", ["up/a/#", "up/+/1"], TOPICS),
         ("up/a/#", ["up/+/1"], [b"up/a/1"]),
+        ("up/#", ["up/+/+"], TOPICS),
         ("up/#", ["other/#"], []),
     ],
 )
 async def test_an_edited_pattern_keeps_the_backlog_that_both_patterns_match(
-    broker, remote, disk, old, new, kept, restarts
+    broker, remote, disk, old, new, kept, restarts, caplog
 ):
     async with gateway(remote, *patterns(old), backend=disk) as edge:  # it never answers
         await edge.offline_session(b"archive", b"#")
@@ -76,6 +79,8 @@ async def test_an_edited_pattern_keeps_the_backlog_that_both_patterns_match(
         there = await broker.subscriber(b"b", b"#")
         await edge.restart(bridges=bridged(broker.port, *patterns(*new, "end")))
         assert await there.payloads(2 * len(kept) + 1) == [*kept, *kept, b"end"]
+        dropped = 2 * (sum(matches(old.encode(), topic) for topic in TOPICS) - len(kept))
+        assert re.findall(r"drops (\w+) queued", caplog.text) == ([str(dropped)] if dropped else [])
         assert await losses(edge) == await dead_letters(edge) == []
 
 
@@ -107,6 +112,23 @@ async def test_an_edited_inbound_pattern_gets_what_the_hub_has_queued(broker):
         narrower = IN | {"pattern": "in/a/#"}
         await edge.start(bridges=bridged(broker.port, narrower, client_id="edge"))
         assert await (await edge.connect(b"valve")).payloads(300) == payloads
+
+
+async def test_a_replaced_inbound_filter_is_removed_as_soon_as_the_backlog_has_arrived(remote):
+    """The clock stands still, so the bridge does not wait for a quiet second."""
+    async with gateway(remote, IN | {"qos": 1}) as edge:
+        await remote.accept(subscribes=True)
+        await connected(edge)
+        await edge.restart(bridges=bridged(remote.port, IN | {"pattern": "in/+", "qos": 1}))
+        end = await remote.accept(present=True, subscribes=True)
+        queued = [Publish(1 << 1, b"in/a", number, b"queued") for number in (1, 2, 3)]
+        while type(packet := await end.any()) is not Unsubscribe:
+            if type(packet) is Pingreq:
+                end.send(*queued[:1], Pingresp())
+                del queued[:1]
+            else:
+                assert type(packet) is Puback
+        assert (packet.filters, queued) == ((b"in/#",), [])
 
 
 # ----------------------------------------------------------------------------------- renames
