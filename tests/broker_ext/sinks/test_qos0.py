@@ -14,9 +14,8 @@ from broker_ext.admin.outbox import outbox_backlog
 from broker_ext.admin.trace import trace
 from broker_ext.config.sinks import BridgeSettings
 from broker_ext.sinks import bridge
-from broker_ext.sinks.dispatcher import BLOCKING_MS
 from broker_ext.sinks.qos0_buffer import FULL
-from broker_ext.sinks.qos0_policy import OUTAGE_TOPICS
+from broker_ext.sinks.qos0_policy import OUTAGE_TOPICS, OVERTAKEN_MAX
 from storage.api.errors import StoreUnavailable
 from tests.broker_ext.sinks.receiver import Answer, answering
 from tests.broker_ext.sinks.remote import scripted
@@ -50,9 +49,8 @@ def stall(receiver):
     return receiver.default.stall
 
 
-@pytest.mark.parametrize("qos0", [None, True])
-async def test_one_worker_keeps_the_order_across_qos_levels(backend, qos0):
-    async with webhook(backend, workers=1, qos0=qos0, outstanding=2) as (broker, receiver):
+async def test_with_the_option_true_one_worker_keeps_the_order_across_qos_levels(backend):
+    async with webhook(backend, workers=1, qos0=True, outstanding=2) as (broker, receiver):
         await broker.offline_session(b"offline", b"alerts/#")
         for number, qos in enumerate((0, 0, 1, 0, 0, 0, 2, 1, 0, 1, 0, 0)):
             broker.core.router.publish(b"alerts/a", b"%d" % number, qos)
@@ -116,17 +114,42 @@ async def test_a_stored_message_has_a_worker_of_its_own_and_overtakes_the_buffer
         assert {one.headers["amqtt-sequence"] for one in requests if one is not highest} == {"0"}
 
 
-async def test_with_one_worker_a_stored_message_drops_what_it_cannot_wait_for():
+@pytest.mark.parametrize("alarms", [1, 5])
+async def test_with_one_worker_stored_messages_wait_for_one_request_and_drop_nothing(alarms):
     async with webhook(workers=1) as (broker, receiver):
         answers = stall(receiver)
         await publish(broker, *numbered(5), qos=0)
-        await publish(broker, b"other", qos=0, topic=b"alerts/b")
-        await publish(broker, b"alarm")
+        await publish(broker, *[b"alarm"] * alarms)
         await until(lambda: sink(broker).dispatcher.leased)
-        await advance(broker, ms=BLOCKING_MS)
+        answers.set()
+        requests = await receiver.count(5 + alarms)
+        assert [body for body in bodies(receiver) if body != b"alarm"] == numbered(5)
+        assert bodies(receiver)[1] == b"alarm"
+        assert bodies(receiver)[: alarms + 2].count(b"alarm") == alarms
+        assert {one.headers["amqtt-sequence"] for one in requests if one.body != b"alarm"} == {"0"}
+
+
+async def test_one_worker_that_keeps_up_keeps_the_order_of_a_topic():
+    async with webhook(workers=1) as (broker, receiver):
+        answers = stall(receiver)
+        for number, qos in enumerate((1, 0, 2)):
+            await publish(broker, b"%d" % number, qos=qos)
+        await until(lambda: sink(broker).dispatcher.leased == 2)
         answers.set()
         await receiver.count(3)
-        assert bodies(receiver) == [b"0", b"alarm", b"other"]
+        assert bodies(receiver) == numbered(3)
+
+
+async def test_with_one_worker_no_older_value_follows_a_retained_message():
+    async with webhook(workers=1) as (broker, receiver):
+        answers = stall(receiver)
+        await publish(broker, *numbered(5), qos=0, retain=True)
+        await publish(broker, b"other", qos=0, topic=b"alerts/b")
+        await publish(broker, b"latest", retain=True)
+        await until(lambda: sink(broker).dispatcher.leased)
+        answers.set()
+        await receiver.count(3)
+        assert bodies(receiver) == [b"0", b"latest", b"other"]
         assert sink(broker).metrics.dropped_qos0 == 4
 
 
@@ -144,7 +167,7 @@ async def test_a_full_buffer_drops_its_oldest_messages_and_says_so(caplog):
 
 
 @pytest.mark.parametrize("workers", [1, 4])
-@pytest.mark.parametrize("status", [400, 403, 404, 500])
+@pytest.mark.parametrize("status", [400, 500, 502])
 async def test_a_failed_message_is_not_repeated_and_blocks_no_other(status, workers):
     async with webhook(workers=workers) as (broker, receiver):
         receiver.decide = lambda request: Answer(status if request.body == b"bad" else 204)
@@ -155,7 +178,57 @@ async def test_a_failed_message_is_not_repeated_and_blocks_no_other(status, work
 
 
 @pytest.mark.parametrize("workers", [1, 4])
-@pytest.mark.parametrize("status", [400, 404, 500])
+@pytest.mark.parametrize("status", [403, 404, 503])
+async def test_a_message_that_alone_is_refused_blocks_no_other_and_is_dropped(status, workers):
+    async with webhook(workers=workers) as (broker, receiver):
+        receiver.decide = lambda request: Answer(status if request.body == b"bad" else 204)
+        await publish(broker, b"bad", *numbered(10), qos=0)
+        await until(lambda: sink(broker).metrics.done == 10)
+        for _ in range(OVERTAKEN_MAX):
+            await at_rest(broker)
+            await publish(broker, b"later", qos=0, topic=b"alerts/b")
+        await until(lambda: not sink(broker).dispatcher.in_memory)
+        assert (sink(broker).metrics.dropped_qos0, sink(broker).trouble) == (1, "")
+
+
+@pytest.mark.parametrize(("workers", "topics"), [(1, 1), (4, 1), (4, 30)])
+@pytest.mark.parametrize("status", [302, 401, 404, 503])
+async def test_an_endpoint_that_refuses_all_loses_nothing_and_is_reported(status, workers, topics):
+    async with webhook(workers=workers) as (broker, receiver):
+        await publish(broker, b"before", qos=0)
+        await until(lambda: sink(broker).metrics.done)
+        receiver.default = Answer(status)
+        for number, payload in enumerate(numbered(30)):
+            await publish(broker, payload, qos=0, topic=b"alerts/%d" % (number % topics))
+        await at_rest(broker)
+        assert sink(broker).trouble == f"HTTP {status}"
+        before = len(receiver.requests)
+        for _ in range(40):
+            await advance(broker, ms=1000)
+            await at_rest(broker)
+        assert len(receiver.requests) == before + 40
+        receiver.default = Answer()
+        await advance(broker, ms=1000)
+        await until(lambda: not sink(broker).dispatcher.in_memory)
+        accepted = bodies(receiver)[before + 40 :]
+        assert sorted(accepted, key=int) == numbered(30)
+        assert workers > 1 or accepted[1:] == sorted(accepted[1:], key=int)
+        assert (sink(broker).metrics.dropped_qos0, sink(broker).trouble) == (0, "")
+
+
+async def test_refused_messages_count_towards_the_limit_of_the_buffer():
+    async with webhook(limits={"max_queued_bytes": 35_000}) as (broker, receiver):
+        receiver.default = Answer(401)
+        for payload in numbered(10):
+            await publish(broker, payload.ljust(10_000), qos=0)
+            await at_rest(broker)
+            await advance(broker, ms=1000)
+            await at_rest(broker)
+        assert (sink(broker).dispatcher.in_memory, sink(broker).metrics.dropped_qos0) == (3, 7)
+
+
+@pytest.mark.parametrize("workers", [1, 4])
+@pytest.mark.parametrize("status", [400, 404, 500, 503])
 async def test_a_topic_that_always_fails_blocks_no_other(status, workers):
     async with webhook(workers=workers) as (broker, receiver):
         receiver.decide = lambda request: Answer(status if request.body == b"bad" else 204)
@@ -278,7 +351,7 @@ async def bridge_sink(monkeypatch, **options):
             yield broker, remote
 
 
-async def test_a_bridge_sink_keeps_qos_0_and_its_order_through_an_outage(monkeypatch):
+async def test_a_bridge_sink_keeps_the_order_of_each_qos_through_an_outage(monkeypatch):
     async with bridge_sink(monkeypatch) as (broker, remote):
         await remote.stop()
         await until(lambda: sink(broker).trouble)
@@ -286,7 +359,11 @@ async def test_a_bridge_sink_keeps_qos_0_and_its_order_through_an_outage(monkeyp
             broker.core.router.publish(b"alerts/a", b"%d" % number, int(number % 7 == 3))
         await remote.start()
         await remote.until(lambda r: len(r.taken) == 300)
-        assert remote.payloads() == numbered(300)
+
+        def is_qos0(payload):
+            return int(payload) % 7 != 3
+
+        assert sorted(remote.payloads(), key=is_qos0) == sorted(numbered(300), key=is_qos0)
 
 
 @pytest.mark.parametrize("reaction", [0x87, 0x80, "drop"])
@@ -296,4 +373,5 @@ async def test_a_bridge_sink_sends_a_refused_qos_0_message_once(monkeypatch, rea
         await publish(broker, b"bad", b"reading", qos=0)
         await publish(broker, b"alarm")
         await done(broker, 1)
-        assert [one.payload for one in remote.seen] == [b"bad", b"reading", b"alarm"]
+        await until(lambda: not sink(broker).dispatcher.in_memory)
+        assert sorted(one.payload for one in remote.seen) == [b"alarm", b"bad", b"reading"]
