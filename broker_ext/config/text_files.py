@@ -19,6 +19,7 @@ BLANKS: Final = " \t\ufeff"
 """Files that were concatenated have byte order marks in the middle."""
 
 _LINE_END: Final = re.compile(r"\r\n|\r|\n")
+_SUFFIXES: Final = (".pem", ".crt", ".key", ".crl", ".pub", ".json", ".txt", ".acl", ".token")
 _UNDECODED: Final = re.compile("[\udc80-\udcff]")
 
 
@@ -26,7 +27,8 @@ def is_path(value: str | Path) -> bool:
     """Whether an option's value may be quoted. A secret may stand in place of its file (P13)."""
     path = os.path.expanduser(value)  # noqa: PTH111 - pathlib raises for an unknown user
     directory = os.path.dirname(path)  # noqa: PTH120 - pathlib drops the "." of "./name"
-    return os.path.lexists(path) or (bool(directory.strip("/")) and os.path.isdir(directory))  # noqa: PTH112 - pathlib raises for a long name
+    has_directory = bool(directory.strip("/")) and os.path.isdir(directory)  # noqa: PTH112 - pathlib raises for a long name
+    return has_directory or os.path.lexists(path) or path.endswith(_SUFFIXES)
 
 
 def existing_file(option: str, value: str | Path) -> Path:

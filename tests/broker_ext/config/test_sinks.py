@@ -154,7 +154,7 @@ def test_an_unusable_tls_file_is_named_in_the_error(tmp_path: Path) -> None:
     for settings, told in (
         (TlsSettings(ca_file=none), f"tls: ca_file {none}: No such file or directory"),
         (TlsSettings(ca_file=text), f"tls: ca_file {text}: no certificate in it"),
-        (TlsSettings(cert_file=none), f"tls: cert_file, key_file {none}: No such file"),
+        (TlsSettings(cert_file=none), f"tls: cert_file {none}: No such file"),
         (
             TlsSettings(cert_file=text, key_file=text),
             f"{text}, {text}: expected a certificate and its key",

@@ -119,7 +119,7 @@ async def test_options_override_a_file_and_keep_the_rest_of_its_sections(monkeyp
 
 async def test_a_plain_listener_does_not_inherit_tls(caplog):
     Authority("ca").issue("server")
-    listeners = {"default": TLS, "plain": {"bind": ANY_PORT, "ssl": False}}
+    listeners = {"default": TLS | {"cafile": None}, "plain": {"bind": ANY_PORT, "ssl": False}}
     async with DurableBroker("data", config={"listeners": listeners}) as broker:
         assert not (await connack_of(broker.plugin.port("plain"))).reason
     assert "like 'default'" not in caplog.text
@@ -142,7 +142,7 @@ async def test_a_start_fails_with_its_cause_and_can_be_repeated():
 
 async def test_a_missing_certificate_fails_the_start_and_not_the_import():
     broker = DurableBroker("data", listeners={"default": TLS})
-    with pytest.raises(BrokerError, match=r"ca\.crt"):
+    with pytest.raises(BrokerError, match=r"keyfile server\.key: No such file"):
         await broker.__aenter__()
 
 
