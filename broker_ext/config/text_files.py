@@ -20,6 +20,7 @@ BLANKS: Final = " \t\ufeff"
 
 _LINE_END: Final = re.compile(r"\r\n|\r|\n")
 _SUFFIXES: Final = (".pem", ".crt", ".key", ".crl", ".pub", ".json", ".txt", ".acl", ".token")
+_WORD: Final = re.compile(r"[a-z_-]{1,16}")
 _UNDECODED: Final = re.compile("[\udc80-\udcff]")
 
 
@@ -31,13 +32,17 @@ def is_path(value: str | Path) -> bool:
     return has_directory or os.path.lexists(path) or path.endswith(_SUFFIXES)
 
 
-def existing_file(option: str, value: str | Path) -> Path:
-    """Return the path that an option names. Raises ValueError, which names the option."""
+def existing_file(option: str, value: str | Path, *, quotes_word: bool = False) -> Path:
+    """Return the path that an option names. Raises ValueError, which names the option.
+
+    quotes_word: the file's content is never a single word, so a word is a mistyped file name.
+    """
     file = Path(os.path.expanduser(str(value)))  # noqa: PTH111 - pathlib raises for an unknown user
     try:
         file.stat()
     except OSError as error:
-        where = f"{option} {value}" if is_path(value) else f"{option} must name a file"
+        is_quoted = is_path(value) or (quotes_word and _WORD.fullmatch(str(value)))
+        where = f"{option} {value}" if is_quoted else f"{option} must name a file"
         raise ValueError(f"{where}: {error.strerror}") from None
     return file
 

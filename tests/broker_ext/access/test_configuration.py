@@ -60,7 +60,7 @@ MISTAKES = {
     "has 'devices', but the listeners are default": OURS + "access: {listeners: {devices: {}}}",
     "did you mean 'acl_file'": OURS + "access: {aclfile: acl}",
     "acl_file is empty": OURS + "access: {acl_file: }",
-    "access.acl_file must name a file: No such file": OURS + "access: {acl_file: none}",
+    "access.acl_file none: No such file": OURS + "access: {acl_file: none}",
     "passwd:2: the hash": OURS + "access: {password_file: passwd}",
     "passwd:2: the hash is": "plugins:\n amqtt.plugins.authentication.FileAuthPlugin:\n"
     "  password_file: passwd",

@@ -46,7 +46,7 @@ def test_a_directory_without_a_store_is_mentioned(tmp_path):
         ),
         (
             {"plugins": {FILE_AUTH_PLUGIN: {"password_file": "none"}}},
-            "FileAuthPlugin: password_file must name a file: No such file or directory",
+            "FileAuthPlugin: password_file none: No such file or directory",
         ),
         (
             {"plugins": {PLUGIN: {"sinks": {"hook": {**HOOK, "secret_file": "none"}}}}},
