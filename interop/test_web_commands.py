@@ -89,7 +89,8 @@ def connected_process():
     inode = f":{Path('commands.db-lock').stat().st_ino} "
     while True:
         for line in Path("/proc/locks").read_text().splitlines():
-            if inode in line and "WRITE" in line:
+            # the lock of an open file description names no process: its pid is -1
+            if inode in line and "WRITE" in line and line.split()[1] == "POSIX":
                 return int(line.split()[4])
         time.sleep(0.05)
 
@@ -127,6 +128,7 @@ def test_each_command_arrives_once_and_every_worker_reports_it(server):
         assert request(port, "PUT", f"/commands/{n}", command) == (202, {"id": str(n)})
 
     def kill(pid):
+        assert os.getpgid(pid) == website.process.pid
         if pid == website.process.pid:  # with --preload, the first process holds the connection
             website.restart()
         else:
