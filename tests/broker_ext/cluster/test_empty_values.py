@@ -15,4 +15,4 @@ async def test_a_standby_that_never_was_the_owner_refuses_an_emptied_option(trio
         options["cluster"]["ca_file"] = ""
     standby.start()
     assert await standby.exit_code() == 1
-    assert "cluster.ca_file is empty, but the store in" in standby.log()
+    assert "cluster.ca_file is empty, perhaps from an unset variable" in standby.log()
