@@ -15,8 +15,13 @@ AS_WRITTEN: Final = "# as written"
 _DENY: Final = r"(topic|pattern)\s+deny\s+"
 _DOUBTS: Final = {
     _DENY + r".*(\*(/|$)|(?<=[\s/])\*)": "* is no wildcard: write + or #",
-    _DENY + r".*/.*[\s,;].*/": "the rest of the line is one topic filter: give each its own line",
-    _DENY + r"(.*/)?%[UC](/|$)": "only %u and %c are replaced: write them in a `pattern` line",
+    _DENY + r"(read|write|readwrite)\s": "`deny` covers reading and writing: write only the filter",
+    _DENY + r".*(/.*[\s,;].*/|[,;]$)": (
+        "the rest of the line is one topic filter: give each its own line"
+    ),
+    _DENY + r"(.*/)?(%[UC]|\$\{\w+\})(/|$)": (
+        "only %u and %c are replaced: write them in a `pattern` line"
+    ),
     r"user\s+(.*[:;]$|[^=]*,[^=]*$|\*$)": "the rest of the line is one name: write only the name",
 }
 _GRANTS_TO_ALL: Final = re.compile(r"pattern\s+(?!deny\s|.*%[uc])")

@@ -20,7 +20,7 @@ from broker_ext.plugin.authenticators import (
     decides_as,
     is_anonymous_plugin,
     is_certificate_plugin,
-    verifies_no_name,
+    only_blocks,
     verifies_only_client_id,
 )
 from broker_ext.plugin.login_function import ProgramLogin
@@ -195,11 +195,7 @@ class Protection:
     def _admitted(self, listener: ListenerProtection) -> Iterator[str]:
         """Name each group of clients that the configuration admits on a listener."""
         options = listener.options
-        verifiers = [
-            one
-            for one in listener.verifiers
-            if verifies_only_client_id(one) or not verifies_no_name(one)
-        ]
+        verifiers = [one for one in listener.verifiers if not only_blocks(one)]
         if options.user_from:
             yield f"users with a client certificate (named by its {options.user_from})"
             return

@@ -97,8 +97,9 @@ class Refusals:
         if served and not has_guests and acl.denies_only_guests:
             raise ValueError(
                 f"the ACL file {file} has a `topic deny` line above its first `user` line, which "
-                "applies only to anonymous clients, and none can connect: write `pattern deny` to "
-                "limit the patterns, move the line below a `user` line, or delete it"
+                "applies only to anonymous clients, and none can connect: put the line below each "
+                "`user` line that it should limit, write `pattern deny` if only patterns grant "
+                "that topic, or delete the line"
             )
         has_login = self._protection.host is not None or any(
             listener.has_login for listener in served.values()

@@ -66,6 +66,10 @@ class DeclaredBans(Bans):
     verifies_user_name = False
 
 
+class BansWithText(Bans):
+    verifies_user_name = "False"
+
+
 class DeclaredLogin(Bans):
     verifies_user_name = True
 
@@ -205,6 +209,9 @@ CASES = {
     "quotes": slip('topic a\npattern deny "a/b"', "remove the quotes"),
     "star": doubt(ALL + "pattern deny a/*", r"\* is no wildcard", ALL + "pattern deny a/#"),
     "two filters": doubt(ALL + "pattern deny a/x b/y", "the rest of the line is one topic filter"),
+    "deny read": doubt(ALL + "pattern deny read a/#", "`deny` covers reading and writing"),
+    "comma": doubt(ALL + "pattern deny a/x,", "the rest of the line is one topic filter"),
+    "variable": doubt(ALL + "pattern deny a/${username}", "only %u and %c are replaced"),
     "colon": doubt(ALL + "user alice:", "the rest of the line is one name", ALL + "user alice"),
     "pattern for one user": doubt(
         "user alice\npattern #",
@@ -217,6 +224,7 @@ CASES = {
         PROTECTED | {"acl": "topic deny a/#\n" + ALL},
         [
             {"acl": "pattern deny a/#\n" + ALL},
+            {"acl": "topic deny #\n" + ALL},
             {"acl": ALL + "user alice\ntopic deny a/#"},
             on("default", LOGIN | ACL, allow_anonymous=True),
         ],
@@ -286,6 +294,7 @@ CASES = {
         own(Method, Bans),
         [own(Method, DeclaredBans), own(Method, DeclaredLogin), {"access": LOGIN}],
     ),
+    "ban list, declared as text": Case("only blocks clients", own(Method, BansWithText)),
     "certfile": Case(
         "listener 'default' has a certfile and a keyfile, but would serve plain text",
         {"listeners": {"default": CERTFILE}, "access": LOGIN},

@@ -39,6 +39,8 @@ OLD_SECTION = {"auth": {"allow-anonymous": True}}
 class Abstains(BaseAuthPlugin):
     """Like amqtt's JWT plugin, this plugin has no opinion on a client without a password."""
 
+    verifies_user_name = True
+
     async def authenticate(self, *, session):
         return None if session.password is None else session.password == "pw"  # noqa: S105
 

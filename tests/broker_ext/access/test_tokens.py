@@ -420,3 +420,4 @@ async def test_a_ban_list_beside_tokens_admits_no_password():
     async with deployed(access=access, **own(DeclaredBans)) as broker:
         assert not await broker.admits(b"alice", password=b"a guess")
         assert await broker.admits(b"alice", password=token())
+        assert not await broker.admits(b"alice", password=token(sub="mallory"))
