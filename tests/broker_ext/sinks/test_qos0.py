@@ -269,6 +269,36 @@ async def test_messages_wait_while_the_endpoint_is_unreachable_or_throttles():
         assert bodies(receiver)[1:] == numbered(5)
 
 
+@pytest.mark.parametrize("workers", [1, 4])
+async def test_a_stored_message_that_qos_0_has_crowded_out_goes_first_after_the_pause(workers):
+    async with webhook(workers=workers) as (broker, receiver):
+        await publish(broker, b"accepted", qos=0)
+        await receiver.count(1)
+        await at_rest(broker)
+        accepting, receiver.default = receiver.default, Answer(429)
+        await publish(broker, *numbered(20), topic=b"alerts/readings", qos=0)
+        await until(lambda: len(receiver.requests) > 1)
+        await at_rest(broker)
+        await publish(broker, b"alarm")
+        await until(lambda: sink(broker).dispatcher.policy.is_failing)
+        receiver.default, refused = accepting, len(receiver.requests)
+        await advance(broker, ms=1000)
+        await receiver.count(refused + 21)
+        assert bodies(receiver)[refused] == b"alarm"
+
+
+async def test_the_log_has_the_count_of_all_drops(caplog):
+    async with webhook(workers=1) as (broker, receiver):
+        receiver.default = Answer(400)
+        await publish(broker, *numbered(3), qos=0)
+        await until(lambda: sink(broker).metrics.dropped_qos0 == 3)
+        await advance(broker, ms=60_000)
+        assert "(3 so far)" in caplog.text
+        await publish(broker, b"last", qos=0)
+        await until(lambda: sink(broker).metrics.dropped_qos0 == 4)
+    assert "(4 so far)" in caplog.text
+
+
 async def test_the_backlog_the_metrics_and_trace_know_of_qos_0():
     async with webhook(workers=1) as (broker, receiver):
         await broker.offline_session(b"offline", b"alerts/#")  # so that trace finds the messages
