@@ -11,6 +11,7 @@ import msgspec
 import nats
 import pytest
 
+from broker_ext.admin.problems import problem_counts
 from broker_ext.connections import pings
 from broker_ext.sessions.connack import IS_BRIDGE
 from broker_ext.shards.log import writer
@@ -352,6 +353,14 @@ async def test_a_record_and_a_row_of_release_0_3_0_are_read(shards):
     await client.close()
     await shards[0].start()
     assert await (await shards.connect(name)).payloads(2) == [b"record", b"row"]
+
+
+async def test_a_client_that_another_shard_has_refused_does_not_stay_locked_out(shards):
+    name = shards.name_on(1)
+    assert (await (await shards[0].dial()).connect(name)).reason
+    await shards[1].connect(name)
+    assert [one.kind for one in shards[0].core.events.after(0, name.decode())] == ["refused"]
+    assert [problem_counts(shards[n].core)["locked_out"] for n in (0, 1)] == [0, 0]
 
 
 async def test_a_shard_serves_only_its_own_client_ids(shards):
