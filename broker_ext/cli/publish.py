@@ -73,7 +73,8 @@ def publish(  # noqa: PLR0913 - each is an option
     )
     if as_json:
         print_json(result)
-    elif "shard" in result:  # a shard does not know what the other shards have stored
+        return
+    if "shard" in result:  # a shard does not know what the other shards have stored
         typer.echo("published")
     elif result["offset"]:
         typer.echo(f"published, and stored at offset {result['offset']}")
@@ -81,6 +82,10 @@ def publish(  # noqa: PLR0913 - each is an option
         typer.echo("published, but not queued for any offline session")
     else:
         typer.echo("published, but no subscription matches the topic")
+    if (retained := result.get("retained")) == "absent":
+        typer.echo("the topic had no retained message to delete")
+    elif retained:
+        typer.echo(f"the retained message was {retained}")
 
 
 def _base64(content: bytes) -> str:

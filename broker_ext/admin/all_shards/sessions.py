@@ -15,9 +15,11 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from broker_ext.admin.all_shards.events import event_among_all
+from broker_ext.admin.all_shards.overview import total
 from broker_ext.admin.all_shards.paging import bad_token, page_size, tokens_of
 from broker_ext.admin.all_shards.shard_set import Result, ShardSet
 from broker_ext.admin.arguments import number_of
+from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.problems import heaviest
 from broker_ext.admin.session_list import ONLINE, STORED, URGENT
 from broker_ext.metrics.problem_kinds import ProblemKind
@@ -112,7 +114,24 @@ async def _change(name: str, shards: ShardSet, given: Result) -> Any:
     return page | {"next": f"{shard + 1}:" if shard + 1 < shards.count else None}
 
 
-forget: Final = partial(_change, "forget")
+async def forget(shards: ShardSet, given: Result) -> Any:
+    """Delete sessions, and add what the other shards have of the sessions' groups."""
+    page = await _change("forget", shards, given)
+    if "groups" not in page:
+        return page
+    groups = {row["name"]: row for row in page["groups"]}
+    own = shards.home(page["sessions"][0]["client_id"])
+    others = {shard: {"names": list(groups)} for shard in range(shards.count) if shard != own}
+    found = await shards.gather("group_backlogs", others)
+    for shard, rows in found.results.items():
+        if isinstance(rows, OperationRefused):  # during an upgrade, a shard may lack the operation
+            found.missing[shard] = str(rows)
+            continue
+        for row in rows:
+            groups[row["name"]] = total([groups[row["name"]], row])
+    return found.marked(page | {"groups": list(groups.values())})
+
+
 assign: Final = partial(_change, "assign")
 
 

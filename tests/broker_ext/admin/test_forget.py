@@ -129,3 +129,16 @@ async def test_a_client_that_returns_during_the_count_is_spared(fleet, tmp_path,
     async with controlled(fleet, tmp_path):
         await command(tmp_path, "forget", "--older-than", "1s")
     assert await deleted(fleet) == {"anonymous-offline"}
+
+
+async def test_the_backlog_of_a_group_is_named_with_its_last_member(broker, tmp_path, monkeypatch):
+    monkeypatch.setattr("broker_ext.admin.session_changes.CHANGED_MAX", 1)
+    for name in (b"w1", b"w2"):
+        await broker.offline_session(name, b"$share/g/jobs/#")
+    await publish(broker, *[b"1"] * 9, topic=b"jobs/a")
+    async with controlled(broker, tmp_path):
+        assert "$share" not in (await command(tmp_path, "forget", "w1", "--dry-run")).stdout
+        dry = await command(tmp_path, "forget", "--all", "--dry-run", "--json")
+        real = await command(tmp_path, "forget", "--all")
+    assert json.loads(dry.stdout)["lost_group_backlogs"] == {"$share/g/jobs/#": 9}
+    assert "$share/g/jobs/# loses its last persistent member, and its backlog of 9" in real.stdout

@@ -11,6 +11,7 @@ import pytest
 from broker_ext.admin.client import PAYLOAD_BYTES_MAX
 from broker_ext.admin.operations import OPERATIONS, Caller, Operations
 from broker_ext.wire import Property
+from tests.broker_ext.admin.control_socket import command, controlled
 from tests.support.mqtt import running
 
 
@@ -35,7 +36,7 @@ async def test_the_response_comes_after_the_commit_and_the_message_survives_a_cr
 
 async def test_a_retained_message_without_subscribers_survives_a_crash(broker):
     _, answer = await publish(broker, topic="state", payload="on", qos=0, retain=True)
-    assert answer["result"] == {"offset": 0, "has_subscribers": False}
+    assert answer["result"] == {"offset": 0, "has_subscribers": False, "retained": "stored"}
     await broker.crash_and_restart()
     assert await (await broker.subscriber(b"late", b"state")).payloads(1) == [b"on"]
 
@@ -111,3 +112,15 @@ async def test_nothing_is_published_while_the_store_cannot_write(broker):
     assert (await publish(broker, topic="a"))[0] == 503
     broker.core.committer.failing_since = None
     assert await broker.history() == []
+
+
+async def test_the_command_says_what_became_of_the_retained_message(broker, tmp_path):
+    async with controlled(broker, tmp_path):
+        for payload, said in (
+            ("on", "was stored"),
+            ("off", "was replaced"),
+            ("", "was deleted"),
+            ("", "no retained message"),
+        ):
+            assert said in (await command(tmp_path, "publish", "a", payload, "--retain")).stdout
+        assert "retained" not in (await command(tmp_path, "publish", "a", "on")).stdout

@@ -186,7 +186,7 @@ HARMLESS_ROUTES = {
     *("sessions", "placed_sessions", "session", "session_counts", "problems", "users", "about"),
     *("reload", "events", "figures", "history", "hour", "groups", "losses", "trace", "bridges"),
     *("message_show", "retained", "retained_show", "rekey_progress", "reload_dry_run"),
-    *("replay", "replay_progress", "replay_cancel", "user_changed"),
+    *("replay", "replay_progress", "replay_cancel", "user_changed", "group_backlogs"),
     *("outbox_backlog", "outbox_dead_letters", "outbox_show", "outbox_audit"),
     *("shards", "shard_catch_up", "cluster", "cluster_catch_up"),
 }

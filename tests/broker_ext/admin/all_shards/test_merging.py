@@ -375,3 +375,15 @@ async def test_every_response_has_exactly_the_keys_of_its_schema(fleet):
             ):
                 schema = described["content"]["application/json"]["schema"]
                 jsonschema.validate(value, {**schema, "components": components})
+
+
+async def test_forget_counts_the_members_of_a_group_on_all_shards(fleet):
+    for shard in (0, 1):
+        await fleet.brokers[shard].offline_session(id_on(shard), b"$share/g/t")
+        await (await fleet.brokers[shard].connect(clean=True)).deliver(b"t", b"1", b"2")
+    request = {"client_id": id_on(0).decode(), "dry_run": True}
+    assert (await fleet.ask("forget", **request))["groups"] == [
+        {"name": "$share/g/t", "backlog": 4, "durable_members": 2, "forgotten_members": 1}
+    ]
+    await fleet.take_down(1)
+    assert (await fleet.ask("forget", **request))["missing_shards"] == [1]
