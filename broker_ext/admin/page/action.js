@@ -28,6 +28,9 @@ const Question = ({ title, loss, verb, onConfirm }) => html`
     </menu>
   </form>`;
 
+/** Ask in a dialog before a change that cannot be undone. See Action for the `question`. */
+export const confirmFirst = (question, verb, onConfirm) => popUp("Confirmation", html`<${Question} ...${question} verb=${verb} onConfirm=${onConfirm} />`);
+
 const Failure = ({ text }) => html`
   <form method="dialog">
     <h2>The request has failed</h2>
@@ -36,13 +39,14 @@ const Failure = ({ text }) => html`
   </form>`;
 
 /** run: Makes the change.
-    question: For a change that cannot be undone, a `title` that names the object, and a sentence about the `loss`. */
+    question: For a change that cannot be undone, a `title` that names the object, and a sentence about the `loss`.
+      It may be a function that first asks the broker what would be lost. */
 export function Action({ children, run, question }) {
   const [isBusy, setIsBusy] = useState(false);
-  const act = async () => {
+  const attempt = async (work) => {
     setIsBusy(true);
     try {
-      await run();
+      await work();
     } catch (error) {
       popUp("Failure", html`<${Failure} text=${error.message} />`);
     }
@@ -50,8 +54,8 @@ export function Action({ children, run, question }) {
   };
   const click = (event) => {
     if (!acceptClick(event) || isBusy) return;
-    if (question) popUp("Confirmation", html`<${Question} ...${question} verb=${children} onConfirm=${act} />`);
-    else act();
+    if (!question) attempt(run);
+    else attempt(async () => confirmFirst(typeof question === "function" ? await question() : question, children, () => attempt(run)));
   };
   return html`<button aria-disabled=${isBusy} onClick=${click}>${children}</button>`;
 }

@@ -13,11 +13,11 @@ export function Groups({ now }) {
     { title: "Members", by: (one) => one.members },
     { title: "Backlog", by: (one) => one.backlog, isNumber: true },
     { title: "In flight", by: (one) => one.under_way, isNumber: true },
-    { title: "Unassigned", by: (one) => one.waiting, isNumber: true },
-    { title: "Lag", by: (one) => one.lag, isNumber: true, hint: "Offsets behind the newest message, whether they match or not" },
+    { title: "Unassigned", by: (one) => one.waiting, isNumber: true, hint: "Messages in memory that wait for a member to take them" },
+    { title: "Lag (offsets)", by: (one) => one.lag, isNumber: true, hint: "Offsets behind the newest message, whether they match or not" },
   ]);
   const list = useList("groups", {}, PAGE, sorting);
-  return list.rows.length > 0 && html`
+  return (list.rows.length > 0 || list.page?.missing_shards) && html`
     <section aria-labelledby="groups">
       <h2 id="groups">Shared subscriptions</h2>
       <${Listing} list=${list} now=${now}>
@@ -30,7 +30,7 @@ export function Groups({ now }) {
               <td class="number" data-unit="queued">${count(one.backlog)}</td>
               <td class="number" data-unit="in flight">${count(one.under_way)}</td>
               <td class="number" data-unit="unassigned">${count(one.waiting)}</td>
-              <td class="number" data-unit="behind">${count(one.lag)}</td>
+              <td class="number" data-unit="offsets behind">${count(one.lag)}</td>
             </tr>`)}</tbody>
         </table>
       <//>

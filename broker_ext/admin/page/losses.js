@@ -1,8 +1,9 @@
 // Lost backlogs, and dropped messages by reason.
 
-import { count, time } from "./format.js";
+import { count, plural, time } from "./format.js";
 import { html, Name } from "./markup.js";
 import { ClientName } from "./problems.js";
+import { Missing } from "./shards.js";
 import { useSorting } from "./table.js";
 
 export const cause = ({ kind, code, reason, is_certain }) => (
@@ -13,7 +14,7 @@ export const cause = ({ kind, code, reason, is_certain }) => (
 export const Culprits = ({ publishers = [] }) => publishers.length > 0 && html`
   <p class="soft">Heaviest publishers: ${publishers.map((one, i) => html`${i > 0 && ", "}<${ClientName} id=${one.client_id} />`)}</p>`;
 
-export function Losses({ recent, dropped }) {
+export function Losses({ recent, dropped, missing_shards }) {
   const { head, sorted } = useSorting([
     { title: "Subscriber", by: (one) => one.client_id },
     { title: "When", by: (one) => one.at_ms },
@@ -21,13 +22,14 @@ export function Losses({ recent, dropped }) {
     { title: "Cause", by: cause },
   ]);
   const reasons = Object.entries(dropped).filter(([, messages]) => messages > 0);
-  return (recent.length > 0 || reasons.length > 0) && html`
+  return (recent.length > 0 || reasons.length > 0 || missing_shards) && html`
     <section aria-labelledby="losses">
       <h2 id="losses">Losses</h2>
+      <${Missing} shards=${missing_shards} />
       ${reasons.length > 0 && html`
         <p class="counts">
           <span class="soft">Dropped since the start</span>
-          ${reasons.map(([reason, messages]) => html`<span><strong>${count(messages)}</strong> ${reason.replaceAll("_", " ")}</span>`)}
+          ${reasons.map(([reason, messages]) => html`<span>${reason.replaceAll("_", " ")}: <strong>${plural(messages, "message")}</strong></span>`)}
         </p>`}
       ${recent.length > 0 && html`
         <table>

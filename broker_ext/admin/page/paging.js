@@ -8,6 +8,7 @@ import { html, Sentence } from "./markup.js";
 import { Missing } from "./shards.js";
 
 const REFRESH_MS = 2000;
+const OLD_MS = 5000; // older rows show their age
 const PAUSE_FACTOR = 30; // together with the stream of updates, refreshes take at most a twentieth of the broker's time
 const WORK_MS_MAX = 400; // a request does bounded work, so a slower request has waited for an outage
 const REQUEST_ROWS_MAX = 100;
@@ -31,7 +32,7 @@ let refreshers = 0; // each gets an equal part of that time
 /** Call `load` at once, and again and again while the tab is visible. The longer it takes, the longer is the pause.
     load: Returns the value. It must make its requests with its argument, which works like `ask`.
     inputs: When one of these changes, `load` is called at once, and a result for the old inputs is ignored.
-    Returns { value, loadedAt, failure, reload }. The last value stays through a failure. */
+    Returns { value, loadedAt, pauseMs, failure, reload }. The last value stays through a failure. */
 export function useCurrent(load, inputs) {
   const [state, setState] = useState({});
   const [reloads, setReloads] = useState(0);
@@ -50,8 +51,9 @@ export function useCurrent(load, inputs) {
           (value) => ({ value, loadedAt: brokerTime(), failure: "" }),
           (error) => ({ failure: error.message }),
         );
-        if (isWanted) setState((before) => ({ ...before, ...outcome }));
-        await pause(Math.max(REFRESH_MS, PAUSE_FACTOR * refreshers * workMs));
+        const pauseMs = Math.max(REFRESH_MS, PAUSE_FACTOR * refreshers * workMs);
+        if (isWanted) setState((before) => ({ ...before, ...outcome, pauseMs }));
+        await pause(pauseMs);
       }
     };
     refreshers++;
@@ -110,12 +112,14 @@ export function Listing({ list, now, empty = "There are none yet.", more, childr
   const focused = document.activeElement; // a row that moves loses the focus
   useLayoutEffect(() => { if (document.activeElement === document.body) focused.focus({ preventScroll: true }); });
   const hasRows = list.rows.length > 0;
+  const missing = list.page?.missing_shards;
+  const staleMs = list.pauseMs > OLD_MS ? -Infinity : OLD_MS; // a line that came and went would move the rows
   return html`
     <p role="status" class="warning"><${Sentence} text=${list.failure ?? ""} /></p>
-    <${Missing} shards=${list.page?.missing_shards ?? []} />
-    ${hasRows && html`<${Age} what="Rows" at_ms=${list.loadedAt} now=${now} />`}
+    <${Missing} shards=${missing} />
+    ${hasRows && html`<${Age} what="Rows" at_ms=${list.loadedAt} now=${now} staleMs=${staleMs}><button class="plain" onClick=${list.reload}>Refresh</button><//>`}
     ${hasRows && children}
-    <p role="status" class="soft">${list.isLoading ? "Loading ..." : !hasRows && !list.failure && empty}</p>
+    <p role="status" class="soft">${list.isLoading ? "Loading ..." : !hasRows && !list.failure && !missing && empty}</p>
     ${list.isPartlySorted && html`<p class="warning">Only the first ${count(SORTED_MAX)} are sorted. Narrow the search for the others.</p>`}
     ${more ?? (list.hasMore && html`<button class="plain" onClick=${list.showMore}>Show more</button>`)}`;
 }

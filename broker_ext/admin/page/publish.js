@@ -1,10 +1,24 @@
 // Publishes a test message.
 
 import { useState } from "./vendor/preact.js";
-import { acceptClick } from "./action.js";
+import { acceptClick, confirmFirst } from "./action.js";
 import { ask } from "./api.js";
 import { count } from "./format.js";
 import { html } from "./markup.js";
+import { deleting } from "./retained.js";
+
+const RETAINED = {
+  stored: "The retained message was stored.",
+  replaced: "The retained message was replaced.",
+  deleted: "The retained message was deleted.",
+  absent: "The topic had no retained message to delete.",
+};
+
+/** Return the retained message that publishing a message would delete, if there is one. */
+async function deletedBy({ topic, payload, retain }) {
+  if (!retain || payload) return null;
+  return ask("retained_show", { topic }).catch((error) => { if (error.code !== 404) throw error; });
+}
 
 function Outcome({ topic, offset, has_subscribers, shard }) {
   if (shard >= 0) return html`Published. <a href="#message/${encodeURIComponent(topic)}">Trace it</a>`;
@@ -17,19 +31,27 @@ function Outcome({ topic, offset, has_subscribers, shard }) {
 export function Publish() {
   const [outcome, setOutcome] = useState(null);
   const [isBusy, setIsBusy] = useState(false);
-  const submit = async (event) => {
+  const attempt = async (work) => {
+    setOutcome(null);
+    setIsBusy(true);
+    await work().catch((error) => setOutcome(html`<span class="loss">${error.message}</span>`));
+    setIsBusy(false);
+  };
+  const submit = (event) => {
     event.preventDefault();
     if (isBusy) return;
     const { topic, payload, qos, retain } = event.target.elements;
-    const message = { topic: topic.value, payload: payload.value, qos: Number(qos.value), retain: retain.checked };
-    setOutcome(null);
-    setIsBusy(true);
-    try {
-      setOutcome(html`<${Outcome} topic=${message.topic} ...${await ask("publish", message)} />`);
-    } catch (error) {
-      setOutcome(html`<span class="loss">${error.message}</span>`);
-    }
-    setIsBusy(false);
+    const message = { topic: topic.value.trim(), payload: payload.value, qos: Number(qos.value), retain: retain.checked };
+    const publish = async () => {
+      const result = await ask("publish", message);
+      retain.checked = false;
+      setOutcome(html`${RETAINED[result.retained]} <${Outcome} topic=${message.topic} ...${result} />`);
+    };
+    attempt(async () => {
+      const retained = await deletedBy(message);
+      if (retained) confirmFirst(deleting(retained), "Delete", () => attempt(publish));
+      else await publish();
+    });
   };
   return html`
     <section aria-labelledby="publish">

@@ -12,7 +12,7 @@ import { useSorting } from "./table.js";
 
 const PAGE = 10;
 
-const deleting = ({ topic, payload_bytes }) => ({
+export const deleting = ({ topic, payload_bytes }) => ({
   title: html`Delete the retained message of <bdi>${topic}</bdi>?`,
   loss: `Its payload of ${size(payload_bytes)} will be lost, and new subscribers will not receive it.`,
 });

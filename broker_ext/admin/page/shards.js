@@ -20,8 +20,11 @@ export function* shardTroubles({ shards, log }) {
 }
 
 /** Warn that a result is incomplete, because these shards did not answer. */
-export const Missing = ({ shards }) => shards.length > 0 && html`
+export const Missing = ({ shards = [] }) => shards.length > 0 && html`
   <p class="loss">Incomplete: no answer from ${shards.length === 1 ? "shard" : "shards"} ${shards.join(", ")}.</p>`;
+
+/** The shards that are missing from a list of queues, or undefined. Each row names them all. */
+export const missingFrom = (queues) => queues[0]?.missing_shards;
 
 export function Shards({ shards, log }) {
   const hasNodes = shards.some((one) => one.node);

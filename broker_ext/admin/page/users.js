@@ -11,8 +11,11 @@ import { Missing } from "./shards.js";
 
 const PAGE = 20;
 
-const Credentials = ({ user, password }) => html`
-  <p class="problem">The password of <bdi>${user}</bdi> is <code class="secret">${password}</code>. Copy it now: it cannot be shown again.</p>`;
+const Credentials = ({ user, password, onDismiss }) => html`
+  <p class="problem">
+    The password of <bdi>${user}</bdi> is <code class="secret">${password}</code>. Copy it now: it cannot be shown again.${" "}
+    <button class="plain" onClick=${onDismiss}>Dismiss</button>
+  </p>`;
 
 const replacing = (user) => ({
   title: html`Replace the password of <bdi>${user}</bdi>?`,
@@ -24,16 +27,21 @@ const deleting = (user) => ({
   loss: "The password will be lost, and the user's clients are disconnected. Their sessions stay.",
 });
 
-export function Users({ now }) {
+/** passwords, setPasswords: The generated passwords that are shown, newest first. They outlast this view. */
+export function Users({ now, passwords, setPasswords }) {
   const [query, setQuery] = useState({ search: "" });
   const [outcome, setOutcome] = useState(null);
   const list = useList("users", query, PAGE);
   const { page } = list;
+  const dismiss = (user, file) => setPasswords((shown) => shown.filter((one) => one.user !== user || one.file !== file));
   const change = async (operation, user) => {
     setOutcome(null);
     try {
-      const result = await ask(operation, { user, file: page.file });
-      setOutcome(result.password ? html`<${Credentials} ...${result} />` : html`<${Missing} shards=${result.missing_shards ?? []} />`);
+      const { file } = page;
+      const { password, missing_shards } = await ask(operation, { user, file });
+      dismiss(user, file); // the user's earlier password has stopped working
+      if (password) setPasswords((shown) => [{ user, file, password }, ...shown]);
+      setOutcome(html`<${Missing} shards=${missing_shards} />`);
     } catch (error) {
       setOutcome(html`<p class="loss"><${Sentence} text=${error.message} /></p>`);
     }
@@ -59,7 +67,10 @@ export function Users({ now }) {
           <input name="name" class="wide" placeholder="Name of a new user" aria-label="Name of a new user" autocomplete="off" required />
           <button>Add with a generated password</button>
         </form>`}
-      <div role="status" class="outcome">${outcome}</div>
+      <div role="status" class="outcome">
+        ${outcome}
+        ${passwords.map((one) => html`<${Credentials} key=${one.password} ...${one} onDismiss=${() => dismiss(one.user, one.file)} />`)}
+      </div>
       <${Listing} list=${list} now=${now} empty=${query.search ? "No user matches." : undefined}>
         <table>
           <tbody>${list.rows.map(({ user }) => html`

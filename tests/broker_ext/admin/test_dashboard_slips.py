@@ -106,3 +106,75 @@ async def test_a_change_that_fails_says_so(broker, tmp_path, chromium):
         await operator.listener.stop()
         await page.act("Delete", QUESTION)
         await page.shows("The broker is not responding.", "dialog[aria-label=Failure]")
+
+
+async def test_deleting_the_last_member_names_the_backlog_of_its_group(broker, tmp_path, chromium):
+    for name in (b"w1", b"w2"):
+        await broker.offline_session(name, b"$share/g/jobs/#")
+    await (await broker.connect(clean=True)).deliver(b"jobs/a", *[b"1"] * 9)
+    async with visited(broker, tmp_path, chromium, "/#session/w1") as (page, _):
+        await page.act("Delete")
+        await page.shows("1 subscription", QUESTION)
+        assert "$share" not in await page.text(QUESTION)
+        await page.act("Delete", QUESTION)
+        await page.comes_true("!document.querySelector('dialog')")
+        await page.go("#session/w2")
+        await page.act("Delete")
+        await page.shows("of $share/g/jobs/#, so the group's 9 queued messages will be", QUESTION)
+
+
+async def test_an_empty_retained_publish_asks_first(broker, tmp_path, chromium):
+    async def publish_retained(payload):
+        await page.fill("payload", payload)
+        await page.script("document.querySelector('[name=retain]').click()")
+        await page.act("Publish")
+
+    async with visited(broker, tmp_path, chromium, "/#messages") as (page, _):
+        await page.fill("topic", " door ")
+        await publish_retained("open")
+        await page.shows("The retained message was stored.")
+        await page.comes_true("!document.querySelector('[name=retain]').checked")
+        await publish_retained("")
+        await page.shows("retained message of door?", QUESTION)
+        await page.click("Cancel")
+        assert broker.core.retained.get(b"door").payload == b"open"
+        await page.act("Publish")
+        await page.act("Delete", QUESTION)
+        await page.shows("The retained message was deleted.")
+        assert broker.core.retained.get(b"door") is None
+        await publish_retained("")
+        await page.shows("The topic had no retained message to delete.")
+
+
+async def test_a_generated_password_stays_until_it_is_dismissed(broker, tmp_path, chromium):
+    async with visited(broker, tmp_path, chromium, "/#users") as (page, _):
+        await page.type("name", "carol")
+        await page.shows("password of carol")
+        password = await page.text(".secret")
+        await page.type("name", "dave")
+        await page.shows("password of dave")
+        await page.type("name", "alice")
+        await page.shows("alice", ".outcome .loss")
+        await page.click("Events")
+        await page.lacks(password)
+        await page.click("Users")
+        await page.click("Dismiss")
+        await page.lacks("password of dave")
+        assert await page.text(".secret") == password
+
+
+async def test_the_focus_stays_near_a_button_that_goes(broker, tmp_path, chromium):
+    (await broker.connect(b"sensor", clean=True)).publish(b"door", b"open", qos=0, retain=True)
+    await dead_letter(broker, b"order")
+    async with visited(broker, tmp_path, chromium) as (page, _):
+        for place, button, heading in (
+            ("#retained", "Delete", "#retained"),
+            ("#letters", "Send again", "#letters"),
+            ("#session/sensor", "Disconnect", "dialog h2"),
+        ):
+            await page.go(place)
+            await page.comes_true(f"document.querySelector('{heading}')")
+            await page.act(button)
+            if button != "Send again":
+                await page.act(button, QUESTION)
+            await page.comes_true(f"document.activeElement.matches('{heading}')")

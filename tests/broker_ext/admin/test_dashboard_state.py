@@ -139,3 +139,41 @@ async def test_a_killed_shard_is_down_in_its_row_and_in_the_headline(tmp_path, c
         await page.click("Events")
         await page.shows("The supervisor restarts shard 1: it was killed.", "main")
         await asyncio.to_thread(chromium.get, "about:blank")
+
+
+async def test_an_incomplete_answer_is_not_shown_as_empty(tmp_path, chromium):
+    page = AwaitedPage(Page(chromium))
+    async with fleet_in(tmp_path) as fleet:
+        await fleet.take_down(0)
+        await asyncio.to_thread(chromium.get, link_to(fleet.view.url, fleet.token))
+        for section in ("problems", "sessions", "groups", "handlers", "sinks", "losses", "letters"):
+            await page.go(f"#{section}")
+            await page.shows("no answer from shard 0", f"section:has(#{section})")
+            await page.lacks("Loading")
+            assert "There are none" not in await page.text("main")
+        await asyncio.to_thread(chromium.get, "about:blank")
+
+
+async def test_a_list_that_refreshes_slowly_shows_its_age(broker, tmp_path, chromium):
+    slowly = """
+        const quickly = fetch;
+        fetch = (...given) => new Promise((done) => setTimeout(() => done(quickly(...given)), 400));
+    """
+    await broker.offline_session(b"pump", b"p")
+    async with visited(broker, tmp_path, chromium, "/#sessions") as (page, _):
+        await page.shows("pump")
+        await page.script(slowly)
+        await page.click("Backlog")
+        await page.shows("Rows as of")
+        await broker.offline_session(b"valve", b"v")
+        await page.click("Refresh")
+        await page.shows("valve")
+
+
+async def test_drops_count_messages_and_a_trace_refuses_wildcards(broker, tmp_path, chromium):
+    broker.core.metrics.dropped_session_ended = 9
+    async with visited(broker, tmp_path, chromium, "/#losses") as (page, _):
+        await page.shows("session ended: 9 messages")
+        await page.click("Messages")
+        await page.type("what", "dev/#")
+        await page.shows("wildcards are not accepted", TRACE)

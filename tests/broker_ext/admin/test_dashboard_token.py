@@ -29,6 +29,9 @@ async def test_the_link_opens_the_dashboard_and_leaves_no_token_in_the_url(
         await page.shows("pump")
         assert chromium.current_url == operator.listener.url + "/"
         assert not [url for url in urls_in_history(chromium) if operator.token in url]
+        await page.click("Lock")
+        await page.type("token", link)
+        await page.shows("pump")
 
 
 async def test_locking_hides_everything_until_the_right_token_is_typed(broker, tmp_path, chromium):

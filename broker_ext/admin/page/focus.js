@@ -1,0 +1,16 @@
+// Keeps the keyboard's place when the focused control goes, as Delete does with its row.
+
+let focused, area;
+
+addEventListener("pointerdown", () => { focused = null; });
+addEventListener("focusin", ({ target }) => {
+  focused = target;
+  area = target.closest("section, dialog");
+});
+
+new MutationObserver(() => {
+  if (!focused || focused.isConnected || document.activeElement !== document.body) return;
+  const heading = area?.querySelector("h2");
+  heading?.setAttribute("tabindex", "-1");
+  heading?.focus({ preventScroll: true });
+}).observe(document.body, { childList: true, subtree: true });
