@@ -45,10 +45,13 @@ async def test_a_refresh_keeps_added_rows_the_scroll_position_and_the_focus(
         await page.click("Show more")
         await page.lists(names, SESSIONS)
         await page.script("arguments[0].focus()", await page.control("device-40"))
-        position = await page.script("return scrollY")
+        # The browser adjusts scrollY if the line with the rows' age comes or goes above them.
+        on_screen = "return document.activeElement.getBoundingClientRect().top"
+        position = await page.script(on_screen)
         await operator.call("forget", client_id="device-55")
         await page.lacks("device-55", SESSIONS)
-        assert await page.script("return scrollY") == position > 0
+        assert await page.script(on_screen) == pytest.approx(position, abs=1)
+        assert await page.script("return scrollY") > 0
         assert len(await page.rows(SESSIONS)) == 59
 
         await page.script("arguments[0].click()", await page.control("State"))
