@@ -40,7 +40,8 @@ const Failure = ({ text }) => html`
 
 /** run: Makes the change.
     question: For a change that cannot be undone, a `title` that names the object, and a sentence about the `loss`.
-      It may be a function that first asks the broker what would be lost. */
+      It may be a function that first asks the broker what would be lost. If the `scope` of that
+      question has changed by the time of the confirmation, the new question is asked. */
 export function Action({ children, run, question }) {
   const [isBusy, setIsBusy] = useState(false);
   const attempt = async (work) => {
@@ -52,10 +53,13 @@ export function Action({ children, run, question }) {
     }
     setIsBusy(false);
   };
+  const runIfConfirmed = async (confirmed) => {
+    const current = typeof question === "function" ? await question() : question;
+    if (confirmed && confirmed.scope === current.scope) await run();
+    else confirmFirst(current, children, () => attempt(() => runIfConfirmed(current)));
+  };
   const click = (event) => {
-    if (!acceptClick(event) || isBusy) return;
-    if (!question) attempt(run);
-    else attempt(async () => confirmFirst(typeof question === "function" ? await question() : question, children, () => attempt(run)));
+    if (acceptClick(event) && !isBusy) attempt(question ? runIfConfirmed : run);
   };
   return html`<button aria-disabled=${isBusy} onClick=${click}>${children}</button>`;
 }

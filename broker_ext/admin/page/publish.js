@@ -14,11 +14,13 @@ const RETAINED = {
   absent: "The topic had no retained message to delete.",
 };
 
-/** Return the retained message that publishing a message would delete, if there is one. */
-async function deletedBy({ topic, payload, retain }) {
-  if (!retain || payload) return null;
+/** Return the retained message that publishing a message would delete or replace, if there is one. */
+async function lostBy({ topic, retain }) {
+  if (!retain) return null;
   return ask("retained_show", { topic }).catch((error) => { if (error.code !== 404) throw error; });
 }
+
+const replacing = ({ topic }) => ({ title: html`Replace the retained message of <bdi>${topic}</bdi>?`, loss: "Its payload will be lost." });
 
 function Outcome({ topic, offset, has_subscribers, shard }) {
   if (shard >= 0) return html`Published. <a href="#message/${encodeURIComponent(topic)}">Trace it</a>`;
@@ -48,9 +50,10 @@ export function Publish() {
       setOutcome(html`${RETAINED[result.retained]} <${Outcome} topic=${message.topic} ...${result} />`);
     };
     attempt(async () => {
-      const retained = await deletedBy(message);
-      if (retained) confirmFirst(deleting(retained), "Delete", () => attempt(publish));
-      else await publish();
+      const retained = await lostBy(message);
+      if (!retained) await publish();
+      else if (message.payload) confirmFirst(replacing(retained), "Replace", () => attempt(publish));
+      else confirmFirst(deleting(retained), "Delete", () => attempt(publish));
     });
   };
   return html`

@@ -17,14 +17,16 @@ const Credentials = ({ user, password, onDismiss }) => html`
     <button class="plain" onClick=${onDismiss}>Dismiss</button>
   </p>`;
 
+const SESSIONS = "Persistent sessions stay, but clean sessions end with their undelivered messages.";
+
 const replacing = (user) => ({
   title: html`Replace the password of <bdi>${user}</bdi>?`,
-  loss: "The old password will be lost, and the clients that use it are disconnected.",
+  loss: `The old password will be lost, and the clients that use it are disconnected. ${SESSIONS}`,
 });
 
 const deleting = (user) => ({
   title: html`Delete the user <bdi>${user}</bdi>?`,
-  loss: "The password will be lost, and the user's clients are disconnected. Their sessions stay.",
+  loss: `The password will be lost, and the user's clients are disconnected. ${SESSIONS}`,
 });
 
 /** passwords, setPasswords: The generated passwords that are shown, newest first. They outlast this view. */

@@ -123,7 +123,21 @@ async def test_deleting_the_last_member_names_the_backlog_of_its_group(broker, t
         await page.shows("of $share/g/jobs/#, so the group's 9 queued messages will be", QUESTION)
 
 
-async def test_an_empty_retained_publish_asks_first(broker, tmp_path, chromium):
+async def test_a_question_that_misses_a_group_is_asked_again(broker, tmp_path, chromium):
+    for name in (b"w1", b"w2"):
+        await broker.offline_session(name, b"$share/g/jobs/#")
+    await (await broker.connect(clean=True)).deliver(b"jobs/a", *[b"1"] * 9)
+    async with visited(broker, tmp_path, chromium, "/#session/w1") as (page, _):
+        await page.act("Delete")
+        await page.shows("1 subscription", QUESTION)
+        await broker.connect(b"w2", clean=True)
+        await page.act("Delete", QUESTION)
+        await page.shows("the group's 9 queued messages will be", QUESTION)
+
+
+async def test_a_publish_asks_before_it_replaces_or_deletes_a_retained_message(
+    broker, tmp_path, chromium
+):
     async def publish_retained(payload):
         await page.fill("payload", payload)
         await page.script("document.querySelector('[name=retain]').click()")
@@ -134,8 +148,12 @@ async def test_an_empty_retained_publish_asks_first(broker, tmp_path, chromium):
         await publish_retained("open")
         await page.shows("The retained message was stored.")
         await page.comes_true("!document.querySelector('[name=retain]').checked")
-        await publish_retained("")
-        await page.shows("retained message of door?", QUESTION)
+        await publish_retained("shut")
+        await page.shows("Replace the retained message of door?", QUESTION)
+        await page.click("Cancel")
+        await page.fill("payload", "")
+        await page.act("Publish")
+        await page.shows("Delete the retained message of door?", QUESTION)
         await page.click("Cancel")
         assert broker.core.retained.get(b"door").payload == b"open"
         await page.act("Publish")
