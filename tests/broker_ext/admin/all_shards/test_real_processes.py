@@ -52,7 +52,8 @@ def test_an_operator_sees_one_broker_and_the_shard_that_is_frozen(tmp_path):
         for device in devices:
             subscribe_and_leave(broker, device, "jobs/1")
         subscribe_and_leave(broker, client_id_on(1, COUNT, "worker"), GROUP)
-        assert command("publish", "jobs/1", "go", "--retain").stdout == "published\n"
+        published = command("publish", "jobs/1", "go", "--retain").stdout
+        assert published == "published\nthe retained message was stored\n"
         broker.wait_for(lambda: call(data, "trace", topic="jobs/1")["counts"] == {"waits": 3})
         printed = {
             line: command(*line.split(), "--json").stdout
