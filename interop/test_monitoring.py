@@ -44,6 +44,7 @@ async def monitored(folder, monkeypatch, **settings):
     """Yield a broker with its admin API, and with the surroundings that its checks look at."""
     require("promtool")
     site = SimpleNamespace(is_listening=True, keys=[], validities=[], is_failing=False)
+    site.is_outdated = False
     site.disk = SimpleNamespace(total=10**12, free=10**11)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: site.disk)
     async with running(**settings) as site.broker:
@@ -55,6 +56,7 @@ async def monitored(folder, monkeypatch, **settings):
             site.keys,
             validities,
             has_failing_access_server=lambda: site.is_failing,
+            has_outdated_files=lambda: asyncio.sleep(0, site.is_outdated),
         )
         operations = Operations(core, validities=validities)
         listener = AdminListener(operations, checks, AdminSettings(bind="127.0.0.1:0"), folder, ())
@@ -78,6 +80,7 @@ CHECKS = {
     "sinks": ("SinkDown", "cannot deliver|erp has 1 queued: failing"),
     "handlers": ("ProgramAbsent", "program.absent|without their program|program is not running"),
     "acl": ("FleetIsShutOut", "fleet denied|ACL denies"),
+    "access": ("HealthCheckWarns", "access file cannot be loaded"),
     "restarts": ("ProcessKeepsCrashing", "crashes|keeps crashing"),
     "logins": ("HealthCheckWarns", "login check has failed"),
     "topics": ("HealthCheckWarns", "access server fails"),
@@ -95,7 +98,8 @@ KINDS["handlers"] = ProblemKind.PROGRAM_ABSENT
 async def upset(site, check):
     broker, core, now_ms = site.broker, site.broker.core, site.broker.clock.now_ms()
     match check:
-        case "listeners" | "topics":
+        case "listeners" | "topics" | "access":
+            site.is_outdated = check == "access"
             site.is_listening, site.is_failing = check != "listeners", check == "topics"
         case "store":
             core.committer.is_nearly_full = True

@@ -27,6 +27,8 @@ class Lists(TopicAccessControlListPlugin):
 class AnyName(BaseAuthPlugin):
     """A login that takes each client for the user that it names."""
 
+    verifies_user_name = True
+
     async def authenticate(self, *, session: Any) -> bool:
         return bool(session.username)
 
