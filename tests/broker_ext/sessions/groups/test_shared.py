@@ -821,19 +821,18 @@ async def test_a_group_of_transient_members_costs_no_disk(broker: Broker, versio
     assert not broker.core.groups.groups
 
 
-async def test_a_transient_group_queues_in_memory_up_to_the_limit_and_reassigns(
-    broker: Broker,
-) -> None:
-    first, second = await members(broker, 2, 1, clean=True)
-    publisher = await broker.connect(b"pub", clean=True)
-    await publisher.deliver(b"t", *numbered(1300))
-    assert broker.core.metrics.dropped_queue == 100
-    await first.publishes(100, ack=False)
-    await first.cut()
-    got = await second.payloads(1200)
-    assert sorted(map(int, got)) == list(range(1200))
-    await second.quiet()
-    assert not broker.core.groups.groups[JOBS].unassigned.memory_bytes
+async def test_a_transient_group_queues_in_memory_up_to_the_limit_and_reassigns() -> None:
+    async with running(max_queued_messages=1000) as broker:
+        first, second = await members(broker, 2, 1, clean=True)
+        publisher = await broker.connect(b"pub", clean=True)
+        await publisher.deliver(b"t", *numbered(1300))
+        assert broker.core.metrics.dropped_queue == 100
+        await first.publishes(100, ack=False)
+        await first.cut()
+        got = await second.payloads(1200)
+        assert sorted(map(int, got)) == list(range(1200))
+        await second.quiet()
+        assert not broker.core.groups.groups[JOBS].unassigned.memory_bytes
 
 
 async def test_a_group_becomes_durable_with_its_first_durable_member(broker: Broker) -> None:
