@@ -8,9 +8,7 @@ one sentence that ends with its cure. A mistake that only locks clients out is a
 from __future__ import annotations
 
 import inspect
-import ssl
 from collections.abc import Collection, Iterator, Mapping
-from itertools import permutations
 from pathlib import Path
 from typing import Any, Final
 
@@ -66,26 +64,6 @@ class Refusals:
         """Raise ValueError at the first hole in the plugins or the listeners."""
         for refusal in self._refusals(tls):
             raise ValueError(refusal)
-        self.check_crls(tls)
-
-    def check_crls(self, tls: Mapping[str, Tls]) -> None:
-        """Raise ValueError if a certificate that one listener revokes would get in on another."""
-        for name, other in permutations([name for name in self._served if name in tls], 2):
-            listener, crl_file = self._served[other], self._served[name].options.crl_file
-            uses_certificates = tls[other].context.verify_mode == ssl.CERT_REQUIRED or (
-                tls[other].asks_for_certificate
-                and (
-                    listener.options.request_certificate
-                    or any(map(is_certificate_plugin, listener.verifiers))
-                )
-            )
-            is_unchecked = uses_certificates and not listener.options.crl_file
-            if crl_file and is_unchecked and tls[name].cas & tls[other].cas:
-                raise ValueError(
-                    f"a certificate that listener {name!r} revokes would get in on listener "
-                    f"{other!r}, which trusts the same CA: under access.listeners.{other}, add "
-                    f"`crl_file: {crl_file}`, or a file with a CRL of each CA of that listener"
-                )
 
     def check_acl(self, listeners: Collection[str], file: Path, acl: Acl) -> None:
         """Raise ValueError if a client of some listeners could choose its own rights in an ACL."""

@@ -89,8 +89,8 @@ class Authority:
         form = serialization.PrivateFormat.PKCS8
         write(f"{name}.key", key.private_bytes(Encoding.PEM, form, serialization.NoEncryption()))
 
-    def revoke(self, *names, valid_for=DAY):
-        now = dt.datetime.now(dt.UTC)
+    def revoke(self, *names, valid_for=DAY, now=None):
+        now = now or dt.datetime.now(dt.UTC)
         builder = x509.CertificateRevocationListBuilder(
             self._subject, now - 2 * DAY, now + valid_for
         )

@@ -137,10 +137,6 @@ def doubt(lines, cure, *corrected):
     return Case(f"acl:{len(lines.splitlines())}: {cure}", PROTECTED | {"acl": lines}, cures)
 
 
-def two_with_one_ca(**second):
-    return {"access": {"listeners": {"default": MTLS | CRL, "second": MTLS | second}}}
-
-
 CRL = {"crl_file": "ca.crl"}
 ALL = "pattern readwrite #\n"
 CASES = {
@@ -228,11 +224,6 @@ CASES = {
             {"acl": ALL + "user alice\ntopic deny a/#"},
             on("default", LOGIN | ACL, allow_anonymous=True),
         ],
-    ),
-    "CRL on one listener": Case(
-        "that listener 'default' revokes would get in on listener 'second'.*`crl_file: ca.crl`",
-        {"listeners": {"default": TLS, "second": TCP}, **two_with_one_ca()},
-        [two_with_one_ca(**CRL), on("default", LOGIN, **MTLS, **CRL)],
     ),
     "CA without a login": Case(
         "listener 'default' has a CA, but would admit anybody",

@@ -1,6 +1,7 @@
 """Ordinary slips in access files and options are reported, and quote no secret."""
 
 import asyncio
+import datetime as dt
 import logging
 import subprocess
 import sys
@@ -13,8 +14,6 @@ from broker_ext import DurableBroker
 from broker_ext.access.acl import read_acl
 from broker_ext.access.acl_doubts import confirmed
 from broker_ext.admin.client import readiness
-from broker_ext.mosquitto.conf import read_conf
-from broker_ext.mosquitto.translate import translate
 from tests.broker_ext.access.deployment import (
     FILE_AUTH,
     FILES,
@@ -29,6 +28,7 @@ from tests.broker_ext.access.deployment import (
     write,
 )
 from tests.broker_ext.access.refused import CRL, LOGIN, on
+from tests.broker_ext.access.tls import listening, refusal
 from tests.support.amqtt_broker import DURABLE
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -122,12 +122,63 @@ async def test_a_crl_of_another_ca_is_refused_even_with_the_same_name(ca, trust,
             pass
 
 
-def test_an_import_gives_a_crl_to_each_listener_with_the_same_ca():
-    tls = "certfile server.crt\nkeyfile server.key\nuse_identity_as_username true\ncafile "
-    text = f"listener 1\n{tls}ca\ncrlfile crl\nlistener 2\n{tls}ca\nlistener 3\n{tls}other\n"
-    translation = translate(read_conf(write("mosquitto.conf", text)))
-    listeners = translation.options["access"]["listeners"].values()
-    assert ["crl_file" in one for one in listeners] == [True, True, False]
+@pytest.mark.parametrize("second", [{}, {"crl_file": "outdated.crl"}])
+async def test_a_revocation_applies_to_every_listener_of_the_ca(ca, second):
+    lost, good = ca.issue("lost"), ca.issue("good")
+    write("outdated.crl", read("ca.crl"))
+    access = {"listeners": {"default": MTLS | second, "other": MTLS | CRL}}
+    async with deployed({"default": TLS, "other": TCP}, access) as broker:
+        gone, stays = await broker.login(b"1", tls=lost), await broker.login(b"2", tls=good)
+        ca.revoke("lost")
+        await broker.reload()
+        await gone.closed()
+        await stays.quiet()
+        assert "certificate revoked" in await refusal(broker, lost)
+        assert await broker.admits(b"3", tls=good)
+
+
+async def test_a_crl_that_is_appended_in_the_same_second_revokes(ca):
+    lost, moment = ca.issue("lost"), dt.datetime.now(dt.UTC)
+    ca.revoke(now=moment)
+    earlier = read("ca.crl")
+    ca.revoke("lost", now=moment)
+    write("ca.crl", earlier + read("ca.crl"))
+    async with listening(**MTLS, **CRL) as broker:
+        assert "certificate revoked" in await refusal(broker, lost)
+
+
+async def test_a_crl_does_not_revoke_for_another_ca_with_the_same_name(monkeypatch):
+    monkeypatch.setattr("cryptography.x509.random_serial_number", lambda: 7)
+    twin = Authority("ca")
+    twin.issue("lost")
+    twin.revoke("lost")
+    write("twin.crt", read("ca.crt"))
+    ca = Authority("ca")
+    ca.issue("server")
+    listeners = {"default": TLS, "other": TCP | {"cafile": "twin.crt"}}
+    async with deployed(listeners, {"listeners": {"default": MTLS, "other": MTLS | CRL}}) as broker:
+        assert await broker.admits(None, tls=ca.issue("device"))
+
+
+@pytest.mark.usefixtures("ca")
+async def test_the_refusal_for_a_ca_without_a_crl_names_the_cure():
+    partner = Authority("partners").issue("partner")
+    write("both.crt", read("ca.crt") + read("partners.crt"))
+    async with listening(TLS | {"cafile": "both.crt"}, **MTLS, **CRL) as broker:
+        assert "add the CRL of its CA to crl_file" in await refusal(broker, partner)
+
+
+async def test_a_certificate_that_only_openssl_can_parse_is_judged_by_its_serial(ca, monkeypatch):
+    def reject(_der):
+        raise ValueError
+
+    lost, good = ca.issue("lost"), ca.issue("good")
+    ca.revoke("lost")
+    access = {"listeners": {"default": MTLS, "other": MTLS | CRL}}
+    async with deployed({"default": TLS, "other": TCP}, access) as broker:
+        monkeypatch.setattr("cryptography.x509.load_der_x509_certificate", reject)
+        assert "certificate revoked" in await refusal(broker, lost)
+        assert await broker.admits(None, tls=good)
 
 
 @pytest.mark.usefixtures("ca")
