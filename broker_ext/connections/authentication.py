@@ -6,8 +6,8 @@ The broker has no method of its own. A plugin of amqtt provides one with two att
     def authentication_exchange(self, *, client_id: str) -> Exchange
 
 The broker makes an ``Exchange`` for each CONNECT with this Authentication Method, and for each
-re-authentication. amqtt's authentication plugins are not asked about such a client, but topic
-plugins are. The broker answers an unknown method with 0x8C.
+re-authentication. Of amqtt's plugins, only ban lists and topic plugins are asked about such a
+client. The broker answers an unknown method with 0x8C.
 """
 
 from __future__ import annotations

@@ -85,6 +85,7 @@ class Protection:
     function: the program's login function, if there is one.
     needs_name: AnonymousAuthPlugin has ``allow_anonymous: false``.
     verifies_users: some listener can verify a user name, so a claimed name may be an impostor's.
+    has_several_logins: no plugin is the broker's only way to verify a user.
     has_unlisted_users: some listener may verify users that no password file lists.
     guards_names: an unverified client cannot claim a name that could be a verified user's.
     """
@@ -109,6 +110,8 @@ class Protection:
         verifiers = [one for one in authenticators if not is_anonymous_plugin(one)]
         has_login_option = any(one.verifies_users for one in options.values())
         self.verifies_users = has_login_option or bool(methods or verifiers)
+        logins = [one for one in verifiers if not only_blocks(one)]
+        self.has_several_logins = has_login_option + len(methods) + len(logins) > 1
         self.has_unlisted_users = (
             bool(methods)
             or any(one.jwt or one.user_from for one in options.values())

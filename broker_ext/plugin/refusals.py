@@ -29,6 +29,7 @@ from broker_ext.plugin.authenticators import (
     JWT_PLUGIN,
     is_certificate_plugin,
     is_undeclared,
+    refuses_wrong_passwords,
     verifies_no_name,
 )
 from broker_ext.plugin.http_replies import is_http_plugin
@@ -138,17 +139,19 @@ class Refusals:
             )
 
     def _ban_lists(self, name: str, listener: ListenerProtection) -> Iterator[str]:
-        """Unlike a password file, tokens and methods have no opinion on an ordinary password."""
+        """An undeclared plugin counts as a login. That is safe if it must be one, or has no say."""
         methods = list(self._protection.methods.values())
-        has_file = any(isinstance(verifier, Users) for verifier in listener.verifiers)
-        if has_file or listener.options.user_from or not (listener.options.jwt or methods):
+        skips_plugins = listener.options.user_from or listener.options.jwt or methods
+        is_overruled = any(map(refuses_wrong_passwords, listener.verifiers)) and not skips_plugins
+        if is_overruled or not self._protection.has_several_logins:
             return
         for plugin in listener.verifiers:
             if is_undeclared(plugin) and plugin not in methods:
                 yield (
-                    f"if {type(plugin).__name__} only blocks clients, its True would let any "
-                    f"password in on listener {name!r}: give the class `verifies_user_name = "
-                    "False`, or `verifies_user_name = True` if it checks passwords"
+                    f"{type(plugin).__name__} may be a login or a ban list, and the wrong guess "
+                    f"would let clients in on listener {name!r}: give the class "
+                    "`verifies_user_name = False` if it only blocks clients, or "
+                    "`verifies_user_name = True` if it checks passwords"
                 )
 
     def _claimed_names(self, acl: str, served: Mapping[str, ListenerProtection]) -> Iterator[str]:

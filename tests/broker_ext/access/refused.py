@@ -117,6 +117,7 @@ CLAIMS = "has rules for users, but the clients of listener 'default' could claim
 CHOOSES = "the ACL file acl grants topics by %c, but the clients of listener 'default' may choose"
 WEB_PAGE = "any web page in a browser could connect to listener 'web'"
 PLAIN_TEXT = "would be used as plain text"
+UNDECLARED = "Bans may be a login or a ban list, .* on listener 'default'"
 OWN_CA = "'partners' has a CA of its own, but would also trust the cafile of 'default'"
 
 
@@ -281,11 +282,22 @@ CASES = {
     "login, method name": Case("does not define authenticate", own(MisspelledLogin)),
     "topics, method name": Case("does not define topic_filtering", own(MisspelledTopics)),
     "ban list beside a method": Case(
-        "if Bans only blocks clients, its True would let any password in on listener 'default'",
-        own(Method, Bans),
-        [own(Method, DeclaredBans), own(Method, DeclaredLogin), {"access": LOGIN}],
+        UNDECLARED, own(Method, Bans), [own(Method, DeclaredBans), own(Method, DeclaredLogin)]
     ),
-    "ban list, declared as text": Case("only blocks clients", own(Method, BansWithText)),
+    "ban list on a forgotten listener": Case(
+        UNDECLARED,
+        {"listeners": {"default": TCP, "devices": TCP}, **on("devices", **LOGIN), **own(Bans)},
+        [own(DeclaredBans), own(DeclaredLogin), {"access": LOGIN}, {"access": {}}],
+    ),
+    "ban list beside certificates": Case(
+        UNDECLARED,
+        {"listeners": {"default": TLS}, **on("default", **MTLS), **own(Bans)},
+        [own(DeclaredBans), own(DeclaredLogin)],
+    ),
+    "ban list beside a login plugin": Case(
+        UNDECLARED, own(DeclaredLogin, Bans), [own(DeclaredLogin, DeclaredBans)]
+    ),
+    "ban list, declared as text": Case("may be a login or a ban list", own(Method, BansWithText)),
     "certfile": Case(
         "listener 'default' has a certfile and a keyfile, but would serve plain text",
         {"listeners": {"default": CERTFILE}, "access": LOGIN},

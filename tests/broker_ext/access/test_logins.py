@@ -273,6 +273,35 @@ async def test_a_guest_cannot_claim_the_user_of_an_authentication_method():
         assert await (await broker.login(b"alice")).subscribe(b"secret") == b"\x80"
 
 
+class BannedIds(BaseAuthPlugin):
+    verifies_user_name = False
+
+    async def authenticate(self, *, session):
+        return session.client_id != f"stolen from {session.username}"
+
+
+async def answers_riddle(broker, client_id):
+    given = method(b"riddle", b"friend")
+    return await broker.admits(None, client_id=client_id, version=5, properties=given)
+
+
+async def test_a_ban_list_is_asked_about_guests_and_the_users_of_a_method():
+    plugins = {"tests.broker_ext.plugin.auth_plugins.Riddle": {}, f"{__name__}.BannedIds": {}}
+    async with deployed(access={"allow_anonymous": True}, plugins=plugins) as broker:
+        assert await answers_riddle(broker, b"pump")
+        assert not await answers_riddle(broker, b"stolen from alice")
+        assert await broker.admits(None, client_id=b"guest")
+        assert not await broker.admits(None, client_id=b"stolen from None")
+
+
+async def test_the_user_of_a_method_cannot_create_a_session_under_the_name_of_another():
+    plugins = PLUGINS["file"] | {"tests.broker_ext.plugin.auth_plugins.Riddle": {}}
+    write("passwd", users("alice", "bob"))
+    async with deployed(plugins=plugins) as broker:
+        assert not await answers_riddle(broker, b"bob")
+        assert await answers_riddle(broker, b"pump")
+
+
 @pytest.mark.parametrize("has_guests", [False, True])
 async def test_an_authentication_method_is_required_unless_guests_are_invited(has_guests):
     plugins = {"tests.broker_ext.plugin.auth_plugins.Riddle": {}}

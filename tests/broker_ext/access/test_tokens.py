@@ -414,7 +414,7 @@ async def test_the_keys_are_fetched_through_a_proxy():
 async def test_a_ban_list_beside_tokens_admits_no_password():
     write("keys", pem("ES256"))
     access = {"jwt": FROM_FILE}
-    with pytest.raises(BrokerError, match="if Bans only blocks clients"):
+    with pytest.raises(BrokerError, match="Bans may be a login or a ban list"):
         async with deployed(access=access, **own(Bans)):
             pass
     async with deployed(access=access, **own(DeclaredBans)) as broker:
