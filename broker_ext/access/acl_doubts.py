@@ -24,11 +24,12 @@ _DOUBTS: Final = {
     ),
     r"user\s+(.*[:;]$|[^=]*,[^=]*$|\*$)": "the rest of the line is one name: write only the name",
 }
-_GRANTS_TO_ALL: Final = re.compile(r"pattern\s+(?!deny\s|.*%[uc])")
-_IS_FOR_ALL: Final = (
-    "a `pattern` line applies to every user: write `topic` for this user alone, or move the line "
-    "above the first `user` line"
-)
+_DOUBTS_UNDER_A_USER: Final = _DOUBTS | {
+    r"pattern\s+(?!\s|deny\s|.*%[uc])": (
+        "a `pattern` line applies to every user: write `topic` for this user alone, or move the "
+        "line above the first `user` line"
+    ),
+}
 
 
 def doubtful_lines(lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str]]:
@@ -36,17 +37,14 @@ def doubtful_lines(lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str]
 
     lines: the numbered lines of a file, without other comments than AS_WRITTEN.
     """
-    previous, previous_number, is_under_user = "", 0, False
+    previous, is_under_user = "", False
     for number, line in lines:
-        # after a blank line or a comment, patterns are a section of their own
-        is_adjacent = number == previous_number + 1 or previous.startswith("user")
-        is_under_user = line.startswith("user") or (is_under_user and is_adjacent)
-        if previous != AS_WRITTEN:
-            if doubt := next((text for slip, text in _DOUBTS.items() if re.match(slip, line)), ""):
-                yield number, f"{doubt}, or put the line `{AS_WRITTEN}` above it if you intend that"
-            elif is_under_user and _GRANTS_TO_ALL.match(line):
-                yield number, _IS_FOR_ALL
-        previous, previous_number = line, number
+        is_under_user |= line.startswith("user")
+        doubts = _DOUBTS_UNDER_A_USER if is_under_user else _DOUBTS
+        doubt = next((text for slip, text in doubts.items() if re.match(slip, line)), "")
+        if doubt and previous != AS_WRITTEN:
+            yield number, f"{doubt}, or put the line `{AS_WRITTEN}` above it if you intend that"
+        previous = line
 
 
 def confirmed(text: str) -> str:

@@ -72,6 +72,8 @@ async def test_health_warns_while_a_changed_file_cannot_be_loaded():
         "user *",
         "user alice\n\npattern #",
         "user alice\ntopic a\npattern read b",
+        "user alice\ntopic a\n\npattern readwrite #",
+        "user alice\ntopic a\n# her camera\npattern read camera/#",
     ],
 )
 def test_a_doubtful_line_is_refused_unless_it_is_confirmed(lines):
@@ -84,8 +86,7 @@ def test_a_doubtful_line_is_refused_unless_it_is_confirmed(lines):
 @pytest.mark.parametrize(
     "text",
     [
-        "user alice\ntopic a\n\npattern read $SYS/#",
-        "user alice\ntopic a\n# for all\npattern read news",
+        "pattern read $SYS/#\n\nuser alice\ntopic a\npattern  deny b",
         "user alice\ntopic a\npattern write a/%u\npattern deny b",
         "user CN=alice, O=example\ntopic deny rooms/living room\ntopic read site/Hall A/door",
         "topic deny secret/#\npattern sensors/%u",
