@@ -10,6 +10,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from broker_ext.access.acl_doubts import AS_WRITTEN
 from broker_ext.config.text_files import read_lines
 
 log = logging.getLogger("amqtt_durable.access")
@@ -23,6 +24,8 @@ LISTED_MAX: Final = 100
 _FOREIGN_PATTERN: Final = re.compile(r"%[^u]|[{<].*[}>]|\$\w|^\^|\$$|[#?]|\+$|\[.*\]|,\s|\\")
 _COMMENT: Final = re.compile(r"\s#")
 _LIST_SYNTAX: Final = re.compile(r"""^(["']|- )|[,;]$""")
+_MORE_THAN_A_NAME: Final = re.compile(r"^[^=]*[\s,;][^=]*$|:\$")
+"""Several names, a remark, or a line of a password file. A certificate's subject has ``=``."""
 
 
 class DeniedUsersFile:
@@ -84,6 +87,11 @@ def read_denied_users(file: Path) -> dict[bytes, int]:
         if not name.isprintable() or _LIST_SYNTAX.search(name):
             expected = "one user name, without quotes, separators or invisible characters"
             raise ValueError(f"{file}:{number}: expected {expected}")
+        if _MORE_THAN_A_NAME.search(name) and not line.endswith(AS_WRITTEN):
+            raise ValueError(
+                f"{file}:{number}: the whole line is one user name: write each name alone on its "
+                f"line, or end the line with ` {AS_WRITTEN}` if you intend that"
+            )
         if name:
             users[name.encode()] = number
     return users

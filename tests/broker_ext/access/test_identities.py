@@ -62,6 +62,14 @@ def test_a_line_that_would_deny_nobody_is_an_error(line):
         read_denied_users(write("denied", f"b\n{line}\n"))
 
 
+@pytest.mark.parametrize("line", ["mallory, eve", "a;b", "mallory stolen", "mallory:$7$101$SECRET"])
+def test_a_line_that_may_be_more_than_a_name_needs_a_confirmation(line):
+    with pytest.raises(ValueError, match="denied:2: the whole line is one user name") as refused:
+        read_denied_users(write("denied", f"00:1b:44\n{line}  # lost\n"))
+    assert line not in str(refused.value)
+    assert read_denied_users(write("denied", f"{line} # lost # as written")) == {line.encode(): 1}
+
+
 @pytest.mark.parametrize("version", [4, 5])
 async def test_a_device_cannot_claim_the_client_id_of_the_backend(version):
     write("passwd", users("meter", "backend"))
@@ -106,7 +114,7 @@ def test_an_invalid_client_ids_option_is_refused(given):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("typed", ["a, b", "a b", "user a", "A", "a*", "a:pw", "its-client-id"])
+@pytest.mark.parametrize("typed", ["A", "a*", "a:pw", "its-client-id"])
 async def test_a_reload_and_a_check_flag_a_name_that_denies_nobody(typed, caplog):
     write("passwd", users("a", "b"))
     write("denied", "")
