@@ -228,6 +228,11 @@ def test_an_unset_variable_is_no_configuration():
     DurableBroker(config={})
 
 
+def test_an_unset_setting_is_no_login():
+    with pytest.raises(ValueError, match=r"login is None.*omit the argument"):
+        DurableBroker(login=None)
+
+
 @pytest.mark.thorough
 def test_run_says_whom_the_broker_admits():
     program = (
