@@ -1,5 +1,6 @@
 """``start_thread`` and ``stop_thread``: the broker beside synchronous code."""
 
+import gc
 import queue
 import signal
 import socket
@@ -42,6 +43,9 @@ def test_the_exception_of_a_resource_reaches_the_caller(tmp_path, error):
 
     with pytest.raises(error, match="no database"):
         broker.start_thread()
+    # asyncio logs the ended task when it is collected. Inside another test's ``ast.parse``, the
+    # formatting of that traceback would make Python 3.11 raise SystemError.
+    gc.collect()
 
 
 def test_the_event_loop_cannot_wait_for_its_own_stop(tmp_path):
