@@ -15,7 +15,9 @@ AS_WRITTEN: Final = "# as written"
 _DENY: Final = r"(topic|pattern)\s+deny\s+"
 _DOUBTS: Final = {
     _DENY + r".*(\*(/|$)|(?<=[\s/])\*)": "* is no wildcard: write + or #",
-    _DENY + r"(read|write|readwrite)\s": "`deny` covers reading and writing: write only the filter",
+    r"(topic|pattern)\s+(deny\s+(read|write|readwrite)|(read|write|readwrite)\s+deny)\s": (
+        "`deny` covers reading and writing: write only `deny` and the filter"
+    ),
     _DENY + r".*(/.*[\s,;].*/|[,;]$)": (
         "the rest of the line is one topic filter: give each its own line"
     ),
@@ -25,11 +27,16 @@ _DOUBTS: Final = {
     r"user\s+(.*[:;]$|[^=]*,[^=]*$|\*$)": "the rest of the line is one name: write only the name",
 }
 _DOUBTS_UNDER_A_USER: Final = _DOUBTS | {
-    r"pattern\s+(?!\s|deny\s|.*%[uc])": (
+    r"pattern\s+deny\s(?!.*%[uc])": (
+        "`pattern deny` does not limit what a `topic` line allows: write `topic deny` below each "
+        "user that it should limit"
+    ),
+    r"pattern\s+(?!.*%[uc])": (
         "a `pattern` line applies to every user: write `topic` for this user alone, or move the "
         "line above the first `user` line"
     ),
 }
+_NAMING_PATTERN: Final = re.compile(r"pattern\s.*%[uc]")
 
 
 def doubtful_lines(lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str]]:
@@ -37,14 +44,16 @@ def doubtful_lines(lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str]
 
     lines: the numbered lines of a file, without other comments than AS_WRITTEN.
     """
-    previous, is_under_user = "", False
+    previous, previous_number, is_under_user = "", 0, False
     for number, line in lines:
-        is_under_user |= line.startswith("user")
+        # Mosquitto's usual layout ends with a separate section for the patterns of all devices
+        begins_section = number > previous_number + 1 and _NAMING_PATTERN.match(line)
+        is_under_user = line.startswith("user") or (is_under_user and not begins_section)
         doubts = _DOUBTS_UNDER_A_USER if is_under_user else _DOUBTS
         doubt = next((text for slip, text in doubts.items() if re.match(slip, line)), "")
         if doubt and previous != AS_WRITTEN:
             yield number, f"{doubt}, or put the line `{AS_WRITTEN}` above it if you intend that"
-        previous = line
+        previous, previous_number = line, number
 
 
 def confirmed(text: str) -> str:

@@ -23,9 +23,9 @@ LISTED_MAX: Final = 100
 
 _FOREIGN_PATTERN: Final = re.compile(r"%[^u]|[{<].*[}>]|\$\w|^\^|\$$|[#?]|\+$|\[.*\]|,\s|\\")
 _COMMENT: Final = re.compile(r"\s#")
-_LIST_SYNTAX: Final = re.compile(r"""^(["']|- )|[,;]$""")
-_MORE_THAN_A_NAME: Final = re.compile(r"^[^=]*[\s,;][^=]*$|:\$")
-"""Several names, a remark, or a line of a password file. A certificate's subject has ``=``."""
+_LIST_SYNTAX: Final = re.compile(r"""^(["'`\u2018-\u201e]|- )|[,;]$""")
+_MORE_THAN_A_NAME: Final = re.compile(r"^[^=]*[\s,;][^=]*$|^[^:=]+:(?!//)[^:]*$")
+"""Several names, a remark, or user:password. Subjects, URIs and MAC addresses do not match."""
 
 
 class DeniedUsersFile:

@@ -137,6 +137,10 @@ class Refusals:
                 f"access.listeners.{name}, add `require_certificate: true` or a login, or "
                 "`allow_anonymous: true` if you intend that"
             )
+        # An open `default` is the usual listener of a backend on the same host.
+        protection = self._protection
+        if name != "default" and protection.verifies_users and not protection.needs_name:
+            yield f"listener {name!r} would admit anybody, unlike your others: {_login(name)}"
 
     def _ban_lists(self, name: str, listener: ListenerProtection) -> Iterator[str]:
         """An undeclared plugin counts as a login. That is safe if it must be one, or has no say."""
@@ -147,12 +151,7 @@ class Refusals:
             return
         for plugin in listener.verifiers:
             if is_undeclared(plugin) and plugin not in methods:
-                yield (
-                    f"{type(plugin).__name__} may be a login or a ban list, and the wrong guess "
-                    f"would let clients in on listener {name!r}: give the class "
-                    "`verifies_user_name = False` if it only blocks clients, or "
-                    "`verifies_user_name = True` if it checks passwords"
-                )
+                yield _undeclared(plugin, name)
 
     def _claimed_names(self, acl: str, served: Mapping[str, ListenerProtection]) -> Iterator[str]:
         for name, listener in served.items():
@@ -162,6 +161,9 @@ class Refusals:
                     f"{acl} has rules for users, but the clients of listener {name!r} could claim "
                     f"any name: {_login(name)}"
                 )
+            if not self._protection.has_several_logins:  # or ``_ban_lists`` has judged them
+                for plugin in filter(is_undeclared, listener.verifiers):
+                    yield _undeclared(plugin, name)
 
     def _certificates(self, name: str, tls: Tls | None) -> Iterator[str]:
         """Listeners that inherit a path from ``default`` share the object with ``default``."""
@@ -302,6 +304,14 @@ def _login(listener: str) -> str:
     )
 
 
+def _undeclared(plugin: object, listener: str) -> str:
+    return (
+        f"{type(plugin).__name__} may be a login or a ban list, and the wrong guess would let "
+        f"clients in on listener {listener!r}: give the class `verifies_user_name = False` if it "
+        "only blocks clients, or `verifies_user_name = True` if it checks passwords"
+    )
+
+
 def _unused_checks(plugin: object) -> Iterator[str]:
     """Describe the access checks of a plugin that would never be called."""
     name = type(plugin).__name__
@@ -312,8 +322,9 @@ def _unused_checks(plugin: object) -> Iterator[str]:
                 yield f"{name}.{method}() is never called: inherit from {base.__name__}"
         elif _module_of(plugin, method) == BASE_PLUGIN and not has_acl:
             yield (
-                f"{name} does not define {method}(), so it would allow everything: define that "
-                f"method, or inherit from BasePlugin instead of {base.__name__}"
+                f"{name} does not define {method}(), so it would allow everything: correct the "
+                f"method's name, or inherit from BasePlugin instead of {base.__name__} if the "
+                "plugin has no such check"
             )
 
 

@@ -156,6 +156,15 @@ CASES = {
         {"listeners": WEB, "plugins": BARE},
         [on("web", **LOGIN), on("web", allow_anonymous=True), {"plugins": ANONYMOUS}],
     ),
+    "forgotten listener": Case(
+        "listener 'devices' would admit anybody, unlike your others",
+        {"listeners": {"default": TCP, "devices": TCP}, "plugins": BARE, **on("default", **LOGIN)},
+        [
+            {"access": LOGIN},
+            {"access": {"listeners": {"default": LOGIN, "devices": {"allow_anonymous": True}}}},
+            on("devices", **LOGIN),
+        ],
+    ),
     "users, no login": Case(
         CLAIMS, {"access": ACL, "acl": FOR_USERS}, [*NAME_CURES, own(Method)], COMPLETING
     ),
@@ -207,6 +216,12 @@ CASES = {
     "star": doubt(ALL + "pattern deny a/*", r"\* is no wildcard", ALL + "pattern deny a/#"),
     "two filters": doubt(ALL + "pattern deny a/x b/y", "the rest of the line is one topic filter"),
     "deny read": doubt(ALL + "pattern deny read a/#", "`deny` covers reading and writing"),
+    "read deny": doubt(ALL + "pattern read deny a/#", "`deny` covers reading and writing"),
+    "pattern deny for one user": doubt(
+        "user alice\ntopic a/#\npattern deny a/b",
+        "`pattern deny` does not limit what a `topic` line allows",
+        "user alice\ntopic a/#\ntopic deny a/b",
+    ),
     "comma": doubt(ALL + "pattern deny a/x,", "the rest of the line is one topic filter"),
     "variable": doubt(ALL + "pattern deny a/${username}", "only %u and %c are replaced"),
     "colon": doubt(ALL + "user alice:", "the rest of the line is one name", ALL + "user alice"),
@@ -296,6 +311,11 @@ CASES = {
     ),
     "ban list beside a login plugin": Case(
         UNDECLARED, own(DeclaredLogin, Bans), [own(DeclaredLogin, DeclaredBans)]
+    ),
+    "ban list in place of a login": Case(
+        UNDECLARED,
+        {"access": ACL, "acl": FOR_USERS, **own(Bans)},
+        [own(DeclaredBans), own(DeclaredLogin), PROTECTED],
     ),
     "ban list, declared as text": Case("may be a login or a ban list", own(Method, BansWithText)),
     "certfile": Case(

@@ -56,16 +56,20 @@ def test_the_file_may_have_comments_and_names_with_spaces():
     assert read_denied_users(file) == {b"a#1": 1, b"CN=b,O=My Firm": 3}
 
 
-@pytest.mark.parametrize("line", ['"a"', "a,", "a;;", "- a", "a\tstolen", "a\u200b", "a\0"])
+@pytest.mark.parametrize(
+    "line", ['"a"', "\u201ca\u201d", "a,", "a;;", "- a", "a\tstolen", "a\u200b", "a\0"]
+)
 def test_a_line_that_would_deny_nobody_is_an_error(line):
     with pytest.raises(ValueError, match="denied:2: expected one user name"):
         read_denied_users(write("denied", f"b\n{line}\n"))
 
 
-@pytest.mark.parametrize("line", ["mallory, eve", "a;b", "mallory stolen", "mallory:$7$101$SECRET"])
+@pytest.mark.parametrize(
+    "line", ["mallory, eve", "a;b", "mallory stolen", "eve:$7$1/A==", "eve:pw"]
+)
 def test_a_line_that_may_be_more_than_a_name_needs_a_confirmation(line):
-    with pytest.raises(ValueError, match="denied:2: the whole line is one user name") as refused:
-        read_denied_users(write("denied", f"00:1b:44\n{line}  # lost\n"))
+    with pytest.raises(ValueError, match="denied:3: the whole line is one user name") as refused:
+        read_denied_users(write("denied", f"00:1b:44\nspiffe://a/b\n{line}  # lost\n"))
     assert line not in str(refused.value)
     assert read_denied_users(write("denied", f"{line} # lost # as written")) == {line.encode(): 1}
 
@@ -114,7 +118,7 @@ def test_an_invalid_client_ids_option_is_refused(given):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("typed", ["A", "a*", "a:pw", "its-client-id"])
+@pytest.mark.parametrize("typed", ["A", "a*", "its-client-id"])
 async def test_a_reload_and_a_check_flag_a_name_that_denies_nobody(typed, caplog):
     write("passwd", users("a", "b"))
     write("denied", "")

@@ -104,7 +104,7 @@ async def test_messages_that_no_member_may_read_do_not_stop_the_group(
     monkeypatch.setattr("broker_ext.sessions.groups.group.WITHHELD_MAX", 3)
     write("passwd", users("worker", "other", "sender"))
     rules = "pattern read jobs/#\nuser sender\ntopic write jobs/#\n"
-    write("acl", rules + "pattern deny jobs/keys\n" if denial == "file" else rules)
+    write("acl", "pattern deny jobs/keys\n" + rules if denial == "file" else rules)
     plugins = {f"{__name__}.NobodyReceivesKeys": {}} if denial == "plugin" else {}
     async with deployed(access=ACCESS, plugins=plugins) as broker:
         await add_offline_member(broker, retired_user, b"retired")

@@ -72,6 +72,7 @@ async def test_health_warns_while_a_changed_file_cannot_be_loaded():
         "user *",
         "user alice\n\npattern #",
         "user alice\ntopic a\npattern read b",
+        "user alice\npattern a/%u\npattern read b",
         "user alice\ntopic a\n\npattern readwrite #",
         "user alice\ntopic a\n# her camera\npattern read camera/#",
     ],
@@ -86,8 +87,9 @@ def test_a_doubtful_line_is_refused_unless_it_is_confirmed(lines):
 @pytest.mark.parametrize(
     "text",
     [
-        "pattern read $SYS/#\n\nuser alice\ntopic a\npattern  deny b",
-        "user alice\ntopic a\npattern write a/%u\npattern deny b",
+        "pattern read $SYS/#\n\nuser alice\ntopic a\npattern  deny b/%u",
+        "user alice\ntopic a\npattern write a/%u",
+        "user backend\ntopic #\n\npattern devices/%u/#\npattern read all\npattern deny keys",
         "user CN=alice, O=example\ntopic deny rooms/living room\ntopic read site/Hall A/door",
         "topic deny secret/#\npattern sensors/%u",
         "topic read #\ntopic deny secret/#\nuser admin\ntopic #",
