@@ -24,6 +24,7 @@ _DOUBTS: Final = {
     _DENY + r"(.*/)?(%[UC]|\$\{\w+\})(/|$)": (
         "only %u and %c are replaced: write them in a `pattern` line"
     ),
+    r"(topic|pattern)\s+deny\S": "the line grants a topic: put a space after `deny`",
     r"user\s+(.*[:;]$|[^=]*,[^=]*$|\*$)": "the rest of the line is one name: write only the name",
 }
 _DOUBTS_UNDER_A_USER: Final = _DOUBTS | {

@@ -24,8 +24,8 @@ LISTED_MAX: Final = 100
 _FOREIGN_PATTERN: Final = re.compile(r"%[^u]|[{<].*[}>]|\$\w|^\^|\$$|[#?]|\+$|\[.*\]|,\s|\\")
 _COMMENT: Final = re.compile(r"\s#")
 _LIST_SYNTAX: Final = re.compile(r"""^(["'`\u2018-\u201e]|- )|[,;]$""")
-_MORE_THAN_A_NAME: Final = re.compile(r"^[^=]*[\s,;][^=]*$|^[^:=]+:(?!//)[^:]*$")
-"""Several names, a remark, or user:password. Subjects, URIs and MAC addresses do not match."""
+_MORE_THAN_A_NAME: Final = re.compile(r"^[^=]*[\s,;][^=]*$|^[^:=]+:(?!//)[^:]*$|#\D|\$\{")
+"""Several names, a remark, user:password or a variable, but no subject, URI or MAC address."""
 
 
 class DeniedUsersFile:

@@ -193,6 +193,8 @@ class Protection:
             who += "; every client also needs a certificate"
         if options.client_ids:
             who += "; client ids must match client_ids"
+        if not options.acl_file and any(one.options.acl_file for one in self.listeners.values()):
+            who += "; no acl_file applies here"
         return f"listener {name!r} admits {who}"
 
     def _admitted(self, listener: ListenerProtection) -> Iterator[str]:

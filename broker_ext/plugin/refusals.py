@@ -306,9 +306,10 @@ def _login(listener: str) -> str:
 
 def _undeclared(plugin: object, listener: str) -> str:
     return (
-        f"{type(plugin).__name__} may be a login or a ban list, and the wrong guess would let "
-        f"clients in on listener {listener!r}: give the class `verifies_user_name = False` if it "
-        "only blocks clients, or `verifies_user_name = True` if it checks passwords"
+        f"{type(plugin).__name__} may be a login or a ban list, so its True could let anybody in "
+        f"on listener {listener!r}: give the class `verifies_user_name = True` if its True should "
+        "admit a client under its name, or `verifies_user_name = False` if it only blocks "
+        "clients, by returning False"
     )
 
 

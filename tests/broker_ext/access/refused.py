@@ -74,6 +74,10 @@ class DeclaredLogin(Bans):
     verifies_user_name = True
 
 
+class BansOfALogin(DeclaredLogin):
+    authenticate = Bans.authenticate
+
+
 def own(*plugins):
     return {"plugins": {f"{__name__}.{plugin.__name__}": {} for plugin in plugins}}
 
@@ -317,6 +321,7 @@ CASES = {
         {"access": ACL, "acl": FOR_USERS, **own(Bans)},
         [own(DeclaredBans), own(DeclaredLogin), PROTECTED],
     ),
+    "ban list, inherited": Case("may be a login or a ban list", own(Method, BansOfALogin)),
     "ban list, declared as text": Case("may be a login or a ban list", own(Method, BansWithText)),
     "certfile": Case(
         "listener 'default' has a certfile and a keyfile, but would serve plain text",

@@ -65,7 +65,8 @@ def test_a_line_that_would_deny_nobody_is_an_error(line):
 
 
 @pytest.mark.parametrize(
-    "line", ["mallory, eve", "a;b", "mallory stolen", "eve:$7$1/A==", "eve:pw"]
+    "line",
+    ["mallory, eve", "a;b", "mallory stolen", "eve:$7$1/A==", "eve:pw", "eve#lost", "${DEVICE}"],
 )
 def test_a_line_that_may_be_more_than_a_name_needs_a_confirmation(line):
     with pytest.raises(ValueError, match="denied:3: the whole line is one user name") as refused:

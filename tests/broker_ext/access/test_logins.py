@@ -22,6 +22,7 @@ from tests.broker_ext.access.deployment import (
     TCP,
     TLS,
     deployed,
+    may_publish,
     printed,
     started,
     users,
@@ -292,6 +293,43 @@ async def test_a_ban_list_is_asked_about_guests_and_the_users_of_a_method():
         assert not await answers_riddle(broker, b"stolen from alice")
         assert await broker.admits(None, client_id=b"guest")
         assert not await broker.admits(None, client_id=b"stolen from None")
+
+
+def served_with(plugin, listeners, access):
+    config = {"listeners": listeners, "plugins": {f"{__name__}.{plugin.__name__}": {}}}
+    return started(checked_config("data", None, config, {"access": access}))
+
+
+class TrustsNames(BannedIds):
+    verifies_user_name = True
+
+
+@pytest.mark.parametrize(("plugin", "has_rights"), [(BannedIds, False), (TrustsNames, True)])
+async def test_the_declaration_decides_whether_a_claimed_name_has_its_rights(plugin, has_rights):
+    write("acl", "pattern write sensors/%u")
+    access = {"acl_file": "acl", "allow_anonymous": True}
+    async with served_with(plugin, {"default": TCP}, access) as broker:
+        pump = await broker.login(b"pump", version=5)
+        assert await may_publish(pump, b"sensors/pump") is has_rights
+        assert not await broker.admits(b"pump", client_id=b"stolen from pump")
+
+
+@pytest.mark.parametrize("local", [{}, {"allow_anonymous": True}])
+async def test_a_ban_list_opens_no_listener(local):
+    write("acl", "pattern #")
+    devices = {"password_file": "passwd", "acl_file": "acl"}
+    access = {"listeners": {"default": local, "devices": devices}}
+    async with served_with(BannedIds, {"default": TCP, "devices": TCP}, access) as broker:
+        assert await broker.admits(None) is bool(local)
+        assert not await broker.admits(None, client_id=b"stolen from None")
+        assert not await broker.admits(b"alice", "devices", password=b"wrong")
+
+
+async def test_the_check_names_a_listener_that_alone_has_no_acl():
+    write("acl", "pattern #")
+    access = {"password_file": "passwd", "listeners": {"devices": {"acl_file": "acl"}}}
+    async with deployed({"default": TCP, "devices": TCP}, access) as broker:
+        assert ["no acl_file applies" in line for line in broker.plugin.check()] == [True, False]
 
 
 async def test_the_user_of_a_method_cannot_create_a_session_under_the_name_of_another():

@@ -68,6 +68,7 @@ async def test_health_warns_while_a_changed_file_cannot_be_loaded():
         "topic deny secret/x,secret/y",
         "topic deny secret/x, private/y",
         "pattern deny keys/%U",
+        "topic denysecret/#",
         "user alice,bob",
         "user *",
         "user alice\n\npattern #",
