@@ -137,9 +137,10 @@ class Refusals:
                 f"access.listeners.{name}, add `require_certificate: true` or a login, or "
                 "`allow_anonymous: true` if you intend that"
             )
-        # An open `default` is the usual listener of a backend on the same host.
-        protection = self._protection
-        if name != "default" and protection.verifies_users and not protection.needs_name:
+        # An open `default` is the usual listener of a backend on the same host. A listener can
+        # lack the common login only by an explicit `false`.
+        is_usual = name == "default" or self._settings.common.verifies_users
+        if self._protection.verifies_users and not (is_usual or self._protection.needs_name):
             yield f"listener {name!r} would admit anybody, unlike your others: {_login(name)}"
 
     def _ban_lists(self, name: str, listener: ListenerProtection) -> Iterator[str]:

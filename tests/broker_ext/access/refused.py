@@ -167,6 +167,7 @@ CASES = {
             {"access": LOGIN},
             {"access": {"listeners": {"default": LOGIN, "devices": {"allow_anonymous": True}}}},
             on("devices", **LOGIN),
+            on("devices", LOGIN, password_file=False),
         ],
     ),
     "users, no login": Case(
