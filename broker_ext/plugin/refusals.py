@@ -309,8 +309,8 @@ def _undeclared(plugin: object, listener: str) -> str:
     return (
         f"{type(plugin).__name__} may be a login or a ban list, so its True could let anybody in "
         f"on listener {listener!r}: give the class `verifies_user_name = True` if its True should "
-        "admit a client under its name, or `verifies_user_name = False` if it only blocks "
-        "clients, by returning False"
+        "admit a client under its name, or else `verifies_user_name = False`, let it block "
+        "clients by returning False, and see that the listener has a login"
     )
 
 

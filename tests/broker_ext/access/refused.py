@@ -307,7 +307,12 @@ CASES = {
     "ban list on a forgotten listener": Case(
         UNDECLARED,
         {"listeners": {"default": TCP, "devices": TCP}, **on("devices", **LOGIN), **own(Bans)},
-        [own(DeclaredBans), own(DeclaredLogin), {"access": LOGIN}, {"access": {}}],
+        [
+            own(DeclaredBans) | {"access": LOGIN},
+            own(DeclaredLogin),
+            {"access": LOGIN},
+            {"access": {}},
+        ],
     ),
     "ban list beside certificates": Case(
         UNDECLARED,
@@ -320,7 +325,7 @@ CASES = {
     "ban list in place of a login": Case(
         UNDECLARED,
         {"access": ACL, "acl": FOR_USERS, **own(Bans)},
-        [own(DeclaredBans), own(DeclaredLogin), PROTECTED],
+        [own(DeclaredBans) | PROTECTED, own(DeclaredLogin), PROTECTED],
     ),
     "ban list, inherited": Case("may be a login or a ban list", own(Method, BansOfALogin)),
     "ban list, declared as text": Case("may be a login or a ban list", own(Method, BansWithText)),
