@@ -108,10 +108,15 @@ async def test_a_change_that_fails_says_so(broker, tmp_path, chromium):
         await page.shows("The broker is not responding.", "dialog[aria-label=Failure]")
 
 
-async def test_deleting_the_last_member_names_the_backlog_of_its_group(broker, tmp_path, chromium):
+async def group_with_backlog(broker):
+    """Queue 9 messages for a group whose members, w1 and w2, are offline."""
     for name in (b"w1", b"w2"):
         await broker.offline_session(name, b"$share/g/jobs/#")
     await (await broker.connect(clean=True)).deliver(b"jobs/a", *[b"1"] * 9)
+
+
+async def test_deleting_the_last_member_names_the_backlog_of_its_group(broker, tmp_path, chromium):
+    await group_with_backlog(broker)
     async with visited(broker, tmp_path, chromium, "/#session/w1") as (page, _):
         await page.act("Delete")
         await page.shows("1 subscription", QUESTION)
@@ -124,9 +129,7 @@ async def test_deleting_the_last_member_names_the_backlog_of_its_group(broker, t
 
 
 async def test_a_question_that_misses_a_group_is_asked_again(broker, tmp_path, chromium):
-    for name in (b"w1", b"w2"):
-        await broker.offline_session(name, b"$share/g/jobs/#")
-    await (await broker.connect(clean=True)).deliver(b"jobs/a", *[b"1"] * 9)
+    await group_with_backlog(broker)
     async with visited(broker, tmp_path, chromium, "/#session/w1") as (page, _):
         await page.act("Delete")
         await page.shows("1 subscription", QUESTION)
