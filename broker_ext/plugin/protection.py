@@ -10,18 +10,14 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, TypeAlias
 
-from amqtt.plugins.authentication import FileAuthPlugin
-
 from broker_ext.config.access import ListenerAccess
 from broker_ext.plugin.access_server import HttpLogins
 from broker_ext.plugin.authenticators import (
-    JWT_PLUGIN,
     Authenticator,
-    decides_as,
-    is_anonymous_plugin,
+    Check,
+    Role,
+    classify,
     is_certificate_plugin,
-    only_blocks,
-    verifies_only_client_id,
 )
 from broker_ext.plugin.login_function import ProgramLogin
 from broker_ext.plugin.passwords import Users
@@ -51,24 +47,21 @@ class ListenerProtection:
     """Who gets in on one listener, and as which user.
 
     options: the listener's access options.
-    verifiers: the password files and authentication plugins that the listener asks.
-    has_login: the listener has some way to verify a user.
+    checks: the listener's password files and authentication plugins, except AnonymousAuthPlugin.
+    has_login: the listener has some way to verify a user. A ban list is none.
     unverified: what happens to a client that nothing has verified or refused.
     is_open: a client gets in without credentials, unless a plugin refuses that client.
     binds_client_ids: ``client_ids`` or a certificate decides which ids a client may use.
-    abstaining_logins: the verifiers that have no opinion on a client without credentials, although
-        the listener must refuse that client.
     may_lack_approval: the listener's plugins may be written to refuse only. In amqtt,
         AnonymousAuthPlugin admits every named client that such plugins do not refuse.
     """
 
     options: ListenerAccess
-    verifiers: Sequence[Authenticator]
+    checks: Sequence[Check]
     has_login: bool
     unverified: Unverified
     is_open: bool
     binds_client_ids: bool
-    abstaining_logins: Sequence[Authenticator]
     may_lack_approval: bool
 
 
@@ -81,11 +74,11 @@ class Protection:
     host: the host program's override of ``Broker._authenticate``, if there is an override.
     has_anonymous_section: amqtt's old ``auth`` section allows anonymous clients.
 
+    checks: the authenticators with their roles, in the same order.
     listeners: the protection of each listener, by listener name.
     function: the program's login function, if there is one.
     needs_name: AnonymousAuthPlugin has ``allow_anonymous: false``.
-    verifies_users: some listener can verify a user name, so a claimed name may be an impostor's.
-    has_several_logins: no plugin is the broker's only way to verify a user.
+    verifies_users: some listener has a login or a ban list, so ACL files trust no claimed name.
     has_unlisted_users: some listener may verify users that no password file lists.
     guards_names: an unverified client cannot claim a name that could be a verified user's.
     """
@@ -99,38 +92,36 @@ class Protection:
         *,
         has_anonymous_section: bool,
     ) -> None:
-        self.authenticators = authenticators
+        has_login_option = any(one.verifies_users for one in options.values())
+        self.checks = classify(authenticators, methods.values(), has_login_option=has_login_option)
         self.methods = methods
         self.host = host
         self.function = next((one for one in authenticators if isinstance(one, ProgramLogin)), None)
-        anonymous_plugins: list[Any] = list(filter(is_anonymous_plugin, authenticators))
+        anonymous_plugins: list[Any] = [
+            one.plugin for one in self.checks if one.role is Role.GUESTS
+        ]
         for plugin in anonymous_plugins:
             check("AnonymousAuthPlugin", plugin)
         self.needs_name = not all(plugin._allow_anonymous for plugin in anonymous_plugins)
-        verifiers = [one for one in authenticators if not is_anonymous_plugin(one)]
-        has_login_option = any(one.verifies_users for one in options.values())
-        self.verifies_users = has_login_option or bool(methods or verifiers)
-        logins = [one for one in verifiers if not only_blocks(one)]
-        self.has_several_logins = has_login_option + len(methods) + len(logins) > 1
+        checks = [one for one in self.checks if one.role is not Role.GUESTS]
+        self.verifies_users = has_login_option or bool(methods or checks)
         self.has_unlisted_users = (
             bool(methods)
             or any(one.jwt or one.user_from for one in options.values())
-            or any(host is not None or not isinstance(one, Users) for one in verifiers)
+            or any(host is not None or not _is_file(one) for one in checks)
         )
-        # Only these logins reserve user names. Any other plugin that abstains may be just a ban
-        # list, combined with topic plugins that need the name of every client.
-        self.guards_names = bool(has_login_option or methods) or any(
-            one is self.function or decides_as(one, JWT_PLUGIN) for one in verifiers
+        # A name can get past a login that has no opinion on it. But a plugin without a declaration
+        # may be just a ban list, combined with topic plugins that need the name of every client.
+        self.guards_names = bool(has_login_option or methods or self.function) or any(
+            one.role is Role.LOGIN and not (one.decides_every_name or one.is_assumed)
+            for one in checks
         )
         # The old section is often left over, so it never offers a way around a real login.
         self._amqtt_admits_guests = bool(anonymous_plugins) or (
             has_anonymous_section and not self.verifies_users
         )
         self.listeners = {
-            name: self._derive(
-                given,
-                [one for one in verifiers if not isinstance(one, Users) or name in one.listeners],
-            )
+            name: self._derive(given, [one for one in checks if _applies(one, name)])
             for name, given in options.items()
         }
 
@@ -139,37 +130,34 @@ class Protection:
         """Whether ACL files apply to the names that clients claim, since none can be verified."""
         return not self.verifies_users and self.host is None
 
-    def _derive(
-        self, options: ListenerAccess, verifiers: Sequence[Authenticator]
-    ) -> ListenerProtection:
-        has_login = options.verifies_users or bool(self.methods or verifiers)
-        unverified = self._rule_for_unverified(options, has_login=has_login)
+    def _derive(self, options: ListenerAccess, checks: Sequence[Check]) -> ListenerProtection:
+        has_login_option = options.verifies_users or bool(self.methods)
+        unverified = self._rule_for_unverified(options, has_check=has_login_option or bool(checks))
         is_closed = unverified is Unverified.REFUSE
-        has_only_plugins = bool(verifiers) and not any(isinstance(one, Users) for one in verifiers)
+        has_only_plugins = bool(checks) and not any(map(_is_file, checks))
         return ListenerProtection(
             options,
-            verifiers,
-            has_login,
-            unverified,
+            checks,
+            has_login=has_login_option or not all(one.only_blocks for one in checks),
+            unverified=unverified,
             is_open=not (is_closed or options.user_from) and self.host is None,
             binds_client_ids=bool(options.client_ids)
-            or (not options.user_from and any(map(is_certificate_plugin, verifiers))),
-            abstaining_logins=list(filter(_abstains, verifiers)) if is_closed else [],
+            or (not options.user_from and any(is_certificate_plugin(one.plugin) for one in checks)),
             may_lack_approval=(
                 self.needs_name and has_only_plugins and is_closed and self.function is None
             ),
         )
 
-    def _rule_for_unverified(self, options: ListenerAccess, *, has_login: bool) -> Unverified:
+    def _rule_for_unverified(self, options: ListenerAccess, *, has_check: bool) -> Unverified:
         is_admitted = options.admits_anonymous
         if is_admitted is None and self.function is None:
             # A leftover ``allow_anonymous: false`` of the plugin is no way around a login either.
-            is_admitted = not has_login if self.needs_name else self._amqtt_admits_guests
+            is_admitted = not has_check if self.needs_name else self._amqtt_admits_guests
         if not is_admitted:
             return Unverified.REFUSE
         if self.verifies_users and options.admits_anonymous:
             return Unverified.ADMIT_ANONYMOUSLY  # open to guests, whatever plugin is left over
-        if self.needs_name and not (self.has_unlisted_users or has_login):
+        if self.needs_name and not (self.has_unlisted_users or has_check):
             return Unverified.TRUST_NAME
         return Unverified.ADMIT_ANONYMOUSLY
 
@@ -200,16 +188,16 @@ class Protection:
     def _admitted(self, listener: ListenerProtection) -> Iterator[str]:
         """Name each group of clients that the configuration admits on a listener."""
         options = listener.options
-        verifiers = [one for one in listener.verifiers if not only_blocks(one)]
+        checks = [one for one in listener.checks if not one.only_blocks]
         if options.user_from:
             yield f"users with a client certificate (named by its {options.user_from})"
             return
         if options.jwt is not None:
             yield f"users with a token from {options.jwt.issuer}"
-        if verifiers and all(map(verifies_only_client_id, verifiers)):
+        if checks and all(one.role is Role.CLIENT_ID for one in checks):
             yield "clients with a certificate for their client id, which replaces their user name"
-        elif verifiers:
-            yield f"users accepted by {' and '.join(map(_name_of, verifiers))}"
+        elif checks:
+            yield f"users accepted by {' and '.join(_name_of(one.plugin) for one in checks)}"
         for method in self.methods:
             yield f"users of the authentication method {method}"
         if listener.unverified is Unverified.TRUST_NAME and self.verifies_users:
@@ -217,15 +205,19 @@ class Protection:
         elif listener.unverified is Unverified.TRUST_NAME:
             yield "anyone, as any user, without a password"
         elif listener.unverified is Unverified.ADMIT_ANONYMOUSLY:
-            has_plugin = not all(isinstance(verifier, Users) for verifier in listener.verifiers)
+            has_plugin = not all(map(_is_file, listener.checks))
             if has_plugin and not options.admits_anonymous:
                 yield "anyone whom no plugin refuses, as an anonymous client"
             else:
                 yield "anyone, as an anonymous client"
 
 
-def _abstains(verifier: Authenticator) -> bool:
-    return isinstance(verifier, Users | FileAuthPlugin) or decides_as(verifier, JWT_PLUGIN)
+def _is_file(one: Check) -> bool:
+    return isinstance(one.plugin, Users)
+
+
+def _applies(one: Check, listener: str) -> bool:
+    return not isinstance(one.plugin, Users) or listener in one.plugin.listeners
 
 
 def _name_of(verifier: Authenticator) -> str:

@@ -24,14 +24,7 @@ from broker_ext.config.access import AccessSettings
 from broker_ext.config.review import CA_OPTIONS
 from broker_ext.plugin.amqtt_config import allows_anonymous, stated_listeners
 from broker_ext.plugin.amqtt_plugins import Plugins, declared
-from broker_ext.plugin.authenticators import (
-    BASE_PLUGIN,
-    JWT_PLUGIN,
-    is_certificate_plugin,
-    is_undeclared,
-    refuses_wrong_passwords,
-    verifies_no_name,
-)
+from broker_ext.plugin.authenticators import BASE_PLUGIN, JWT_PLUGIN, Role, is_certificate_plugin
 from broker_ext.plugin.http_replies import is_http_plugin
 from broker_ext.plugin.passwords import Users
 from broker_ext.plugin.protection import ListenerProtection, Protection, Unverified
@@ -52,6 +45,7 @@ class Refusals:
             for name, listener in protection.listeners.items()
             if self._configs[name].bind or self._configs[name].type == ListenerType.EXTERNAL
         }
+        self._has_login = any(one.has_login for one in protection.listeners.values())
         self._plugins = amqtt_broker.plugins_manager.plugins
         # amqtt loads the plugins in the order of their sections
         sections = (section or {} for section in (amqtt_broker.config.plugins or {}).values())
@@ -70,7 +64,10 @@ class Refusals:
         """Raise ValueError if a client of some listeners could choose its own rights in an ACL."""
         served = {name: one for name, one in self._served.items() if name in listeners}
         if acl.has_rules_for_users:
-            for refusal in self._claimed_names(f"the ACL file {file}", served):
+            trusts_names = self._protection.trusts_names
+            for refusal in _claimed_names(
+                f"the ACL file {file}", served, trusts_names=trusts_names
+            ):
                 raise ValueError(refusal)
         has_guests = self._protection.host is not None or any(map(_has_guests, served.values()))
         if served and not has_guests and acl.denies_only_guests:
@@ -80,10 +77,10 @@ class Refusals:
                 "`user` line that it should limit, write `pattern deny` if only patterns grant "
                 "that topic, or delete the line"
             )
-        has_login = self._protection.host is not None or any(
-            listener.has_login for listener in served.values()
+        has_check = self._protection.host is not None or any(
+            listener.has_login or listener.checks for listener in served.values()
         )
-        if not (has_login and acl.trusts_client_ids):
+        if not (has_check and acl.trusts_client_ids):
             return
         for name, listener in served.items():
             if not (listener.binds_client_ids or self._protection.admits_nobody(name)):
@@ -98,6 +95,14 @@ class Refusals:
         for plugin, section in self._sections:
             yield from _unused_checks(plugin)
             yield from self._open_defaults(plugin, section)
+        for check in self._protection.checks:
+            if check.is_assumed and is_certificate_plugin(check.plugin):
+                yield (
+                    f"{type(check.plugin).__name__} overrides authenticate() of "
+                    "UserAuthCertPlugin, which verifies only the client id: give the class "
+                    "`verifies_user_name = True` if it checks or sets session.username, and "
+                    "otherwise `verifies_user_name = False`"
+                )
         yield from self._added_listener()
         for name, listener in self._served.items():
             yield from self._no_login(name, listener)
@@ -140,31 +145,19 @@ class Refusals:
         # An open `default` is the usual listener of a backend on the same host. A listener can
         # lack the common login only by an explicit `false`.
         is_usual = name == "default" or self._settings.common.verifies_users
-        if self._protection.verifies_users and not (is_usual or self._protection.needs_name):
+        if self._has_login and not (is_usual or self._protection.needs_name):
             yield f"listener {name!r} would admit anybody, unlike your others: {_login(name)}"
 
     def _ban_lists(self, name: str, listener: ListenerProtection) -> Iterator[str]:
-        """An undeclared plugin counts as a login. That is safe if it must be one, or has no say."""
-        methods = list(self._protection.methods.values())
-        skips_plugins = listener.options.user_from or listener.options.jwt or methods
-        is_overruled = any(map(refuses_wrong_passwords, listener.verifiers)) and not skips_plugins
-        if is_overruled or not self._protection.has_several_logins:
-            return
-        for plugin in listener.verifiers:
-            if is_undeclared(plugin) and plugin not in methods:
-                yield _undeclared(plugin, name)
+        """Ask for the declaration of a plugin that is assumed to be a ban list.
 
-    def _claimed_names(self, acl: str, served: Mapping[str, ListenerProtection]) -> Iterator[str]:
-        for name, listener in served.items():
-            is_intended = listener.options.allow_anonymous
-            if self._protection.trusts_names and listener.is_open and not is_intended:
-                yield (
-                    f"{acl} has rules for users, but the clients of listener {name!r} could claim "
-                    f"any name: {_login(name)}"
-                )
-            if not self._protection.has_several_logins:  # or ``_ban_lists`` has judged them
-                for plugin in filter(is_undeclared, listener.verifiers):
-                    yield _undeclared(plugin, name)
+        The assumption is harmless if another login decides about every name, and no client skips
+        the plugins. Otherwise it would lock out the users of a login, or fail to apply a ban.
+        """
+        options = listener.options
+        skips_plugins = options.user_from or options.jwt or self._protection.methods
+        if skips_plugins or not any(check.decides_every_name for check in listener.checks):
+            yield from _undeclared(Role.BAN_LIST, name, listener)
 
     def _certificates(self, name: str, tls: Tls | None) -> Iterator[str]:
         """Listeners that inherit a path from ``default`` share the object with ``default``."""
@@ -216,12 +209,6 @@ class Refusals:
             # a program that creates amqtt's Broker may give the plugin its users instead of a file
             if self._stated or "password_file" in section:
                 yield f"the password_file of {name} is empty: name a file, or remove the plugin"
-        elif is_certificate_plugin(plugin) and is_undeclared(plugin):
-            yield (
-                f"{name} overrides authenticate() of UserAuthCertPlugin, which verifies only the "
-                "client id: give the class `verifies_user_name = True` if it checks or sets "
-                "session.username, and otherwise `verifies_user_name = False`"
-            )
         elif _function(plugin, "topic_filtering") is TopicAccessControlListPlugin.topic_filtering:
             publishers = plugin._get_config_option("publish-acl", None) or {}
             if not (publishers or all(one.options.acl_file for one in self._served.values())):
@@ -231,7 +218,9 @@ class Refusals:
                     '`publish_acl: {sensor: ["sensors/#"]}`'
                 )
             if {*publishers, *(plugin._get_config_option("acl", None) or ())} - {"anonymous"}:
-                yield from self._claimed_names(name, self._served)
+                # unlike an ACL file, the plugin sees a name that only a ban list has checked
+                trusts_names = not self._has_login and self._protection.host is None
+                yield from _claimed_names(name, self._served, trusts_names=trusts_names)
 
     # -------------------------------------------------------------------------------- warnings
 
@@ -282,7 +271,7 @@ class Refusals:
                 f"listener {name!r} does not ask the login function about clients with "
                 f"{' or '.join(used)}"
             )
-        if any(isinstance(verifier, Users) for verifier in listener.verifiers):
+        if any(isinstance(check.plugin, Users) for check in listener.checks):
             yield (
                 f"listener {name!r} accepts a password only if both the password file and the "
                 "login function accept the password"
@@ -291,10 +280,24 @@ class Refusals:
 
 def _has_guests(listener: ListenerProtection) -> bool:
     """Whether a client may get in without a verified user name."""
+    options = listener.options
+    if options.user_from or options.admits_anonymous is False:
+        return False
     is_closed = listener.unverified is Unverified.REFUSE
-    return not listener.options.user_from and (
-        not is_closed or any(map(verifies_no_name, listener.verifiers))
-    )
+    return not is_closed or any(check.role is Role.CLIENT_ID for check in listener.checks)
+
+
+def _claimed_names(
+    acl: str, served: Mapping[str, ListenerProtection], *, trusts_names: bool
+) -> Iterator[str]:
+    """Describe how a client could get the rights of a user in an ACL without being that user."""
+    for name, listener in served.items():
+        if trusts_names and listener.is_open and not listener.options.allow_anonymous:
+            yield (
+                f"{acl} has rules for users, but the clients of listener {name!r} could claim "
+                f"any name: {_login(name)}"
+            )
+        yield from _undeclared(Role.LOGIN, name, listener)
 
 
 def _login(listener: str) -> str:
@@ -305,13 +308,17 @@ def _login(listener: str) -> str:
     )
 
 
-def _undeclared(plugin: object, listener: str) -> str:
-    return (
-        f"{type(plugin).__name__} may be a login or a ban list, so its True could let anybody in "
-        f"on listener {listener!r}: give the class `verifies_user_name = True` if its True should "
-        "admit a client under its name, or else `verifies_user_name = False`, let it block "
-        "clients by returning False, and see that the listener has a login"
-    )
+def _undeclared(role: Role, name: str, listener: ListenerProtection) -> Iterator[str]:
+    """Ask for the declaration of each plugin of a listener that is assumed to have a role."""
+    for check in listener.checks:
+        if check.is_assumed and check.role is role:
+            yield (
+                f"{type(check.plugin).__name__} may be a login or a ban list, so its True could "
+                f"let anybody in on listener {name!r}: give the class `verifies_user_name = True` "
+                "if its True should admit a client under its name, or else `verifies_user_name = "
+                "False`, let it block clients by returning False, and see that the listener has a "
+                "login"
+            )
 
 
 def _unused_checks(plugin: object) -> Iterator[str]:

@@ -82,6 +82,10 @@ def own(*plugins):
     return {"plugins": {f"{__name__}.{plugin.__name__}": {} for plugin in plugins}}
 
 
+def beside(parts, plugin):
+    return {"plugins": parts["plugins"] | own(plugin)["plugins"]}
+
+
 def on(listener, common=None, **options):
     return {"access": {**(common or {}), "listeners": {listener: options}}}
 
@@ -321,6 +325,26 @@ CASES = {
     ),
     "ban list beside a login plugin": Case(
         UNDECLARED, own(DeclaredLogin, Bans), [own(DeclaredLogin, DeclaredBans)]
+    ),
+    "ban list beside amqtt's JWT plugin": Case(
+        UNDECLARED,
+        beside(jwt("k" * 32), Bans),
+        [beside(jwt("k" * 32), DeclaredBans), beside(jwt("k" * 32), DeclaredLogin)],
+    ),
+    "WebSocket, ban list": Case(
+        WEB_PAGE,
+        {"listeners": WEB, **beside({"plugins": BARE}, DeclaredBans)},
+        [on("web", **LOGIN), on("web", allow_anonymous=True)],
+    ),
+    "users of amqtt's ACL, ban list": Case(
+        f"TopicAccessControlListPlugin {CLAIMS}",
+        beside({"plugins": BARE | {ACL_PLUGIN: FOR_SENSORS}}, DeclaredBans),
+        [on("default", **LOGIN), on("default", allow_anonymous=True)],
+    ),
+    "denial for guests, ban list": Case(
+        "has a `topic deny` line above its first `user` line",
+        PROTECTED | own(DeclaredBans) | {"acl": "topic deny a/#\n" + ALL},
+        [{"acl": "pattern deny a/#\n" + ALL}, on("default", LOGIN | ACL, allow_anonymous=True)],
     ),
     "ban list in place of a login": Case(
         UNDECLARED,

@@ -252,9 +252,10 @@ async def test_a_ban_list_is_no_way_around_the_password_file(access, leftover, i
         assert ("anyone" in broker.plugin.check()[0]) is is_open
 
 
-async def test_a_ban_list_is_no_way_around_amqtts_jwt_plugin():
+@pytest.mark.parametrize("bans", ["BannedIds", "TrustsNames"])
+async def test_a_ban_list_is_no_way_around_amqtts_jwt_plugin(bans):
     options = {"secret_key": "k" * 32, "user_claim": "sub"}
-    plugins = {"amqtt.contrib.jwt.UserAuthJwtPlugin": options, f"{__name__}.Bans": {}}
+    plugins = {"amqtt.contrib.jwt.UserAuthJwtPlugin": options, f"{__name__}.{bans}": {}}
     async with deployed(plugins=plugins) as broker:
         assert not await broker.admits(None)
         for password in (None, b"", b"wrong"):
