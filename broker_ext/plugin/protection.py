@@ -13,9 +13,9 @@ from typing import Any, Final, TypeAlias
 from broker_ext.config.access import ListenerAccess
 from broker_ext.plugin.access_server import HttpLogins
 from broker_ext.plugin.authenticators import (
+    AuthCheck,
     Authenticator,
-    Check,
-    Role,
+    AuthRole,
     classify,
     is_certificate_plugin,
 )
@@ -57,7 +57,7 @@ class ListenerProtection:
     """
 
     options: ListenerAccess
-    checks: Sequence[Check]
+    checks: Sequence[AuthCheck]
     has_login: bool
     unverified: Unverified
     is_open: bool
@@ -98,12 +98,12 @@ class Protection:
         self.host = host
         self.function = next((one for one in authenticators if isinstance(one, ProgramLogin)), None)
         anonymous_plugins: list[Any] = [
-            one.plugin for one in self.checks if one.role is Role.GUESTS
+            one.plugin for one in self.checks if one.role is AuthRole.GUESTS
         ]
         for plugin in anonymous_plugins:
             check("AnonymousAuthPlugin", plugin)
         self.needs_name = not all(plugin._allow_anonymous for plugin in anonymous_plugins)
-        checks = [one for one in self.checks if one.role is not Role.GUESTS]
+        checks = [one for one in self.checks if one.role is not AuthRole.GUESTS]
         self.verifies_users = has_login_option or bool(methods or checks)
         self.has_unlisted_users = (
             bool(methods)
@@ -113,7 +113,7 @@ class Protection:
         # A name can get past a login that has no opinion on it. But a plugin without a declaration
         # may be just a ban list, combined with topic plugins that need the name of every client.
         self.guards_names = bool(has_login_option or methods or self.function) or any(
-            one.role is Role.LOGIN and not (one.decides_every_name or one.is_assumed)
+            one.role is AuthRole.LOGIN and not (one.decides_every_name or one.is_assumed)
             for one in checks
         )
         # The old section is often left over, so it never offers a way around a real login.
@@ -130,7 +130,7 @@ class Protection:
         """Whether ACL files apply to the names that clients claim, since none can be verified."""
         return not self.verifies_users and self.host is None
 
-    def _derive(self, options: ListenerAccess, checks: Sequence[Check]) -> ListenerProtection:
+    def _derive(self, options: ListenerAccess, checks: Sequence[AuthCheck]) -> ListenerProtection:
         has_login_option = options.verifies_users or bool(self.methods)
         unverified = self._rule_for_unverified(options, has_check=has_login_option or bool(checks))
         is_closed = unverified is Unverified.REFUSE
@@ -194,7 +194,7 @@ class Protection:
             return
         if options.jwt is not None:
             yield f"users with a token from {options.jwt.issuer}"
-        if checks and all(one.role is Role.CLIENT_ID for one in checks):
+        if checks and all(one.role is AuthRole.CLIENT_ID for one in checks):
             yield "clients with a certificate for their client id, which replaces their user name"
         elif checks:
             yield f"users accepted by {' and '.join(_name_of(one.plugin) for one in checks)}"
@@ -212,11 +212,11 @@ class Protection:
                 yield "anyone, as an anonymous client"
 
 
-def _is_file(one: Check) -> bool:
+def _is_file(one: AuthCheck) -> bool:
     return isinstance(one.plugin, Users)
 
 
-def _applies(one: Check, listener: str) -> bool:
+def _applies(one: AuthCheck, listener: str) -> bool:
     return not isinstance(one.plugin, Users) or listener in one.plugin.listeners
 
 

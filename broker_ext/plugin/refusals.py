@@ -24,7 +24,12 @@ from broker_ext.config.access import AccessSettings
 from broker_ext.config.review import CA_OPTIONS
 from broker_ext.plugin.amqtt_config import allows_anonymous, stated_listeners
 from broker_ext.plugin.amqtt_plugins import Plugins, declared
-from broker_ext.plugin.authenticators import BASE_PLUGIN, JWT_PLUGIN, Role, is_certificate_plugin
+from broker_ext.plugin.authenticators import (
+    BASE_PLUGIN,
+    JWT_PLUGIN,
+    AuthRole,
+    is_certificate_plugin,
+)
 from broker_ext.plugin.http_replies import is_http_plugin
 from broker_ext.plugin.passwords import Users
 from broker_ext.plugin.protection import ListenerProtection, Protection, Unverified
@@ -157,7 +162,7 @@ class Refusals:
         options = listener.options
         skips_plugins = options.user_from or options.jwt or self._protection.methods
         if skips_plugins or not any(check.decides_every_name for check in listener.checks):
-            yield from _undeclared(Role.BAN_LIST, name, listener)
+            yield from _undeclared(AuthRole.BAN_LIST, name, listener)
 
     def _certificates(self, name: str, tls: Tls | None) -> Iterator[str]:
         """Listeners that inherit a path from ``default`` share the object with ``default``."""
@@ -284,7 +289,7 @@ def _has_guests(listener: ListenerProtection) -> bool:
     if options.user_from or options.admits_anonymous is False:
         return False
     is_closed = listener.unverified is Unverified.REFUSE
-    return not is_closed or any(check.role is Role.CLIENT_ID for check in listener.checks)
+    return not is_closed or any(check.role is AuthRole.CLIENT_ID for check in listener.checks)
 
 
 def _claimed_names(
@@ -297,7 +302,7 @@ def _claimed_names(
                 f"{acl} has rules for users, but the clients of listener {name!r} could claim "
                 f"any name: {_login(name)}"
             )
-        yield from _undeclared(Role.LOGIN, name, listener)
+        yield from _undeclared(AuthRole.LOGIN, name, listener)
 
 
 def _login(listener: str) -> str:
@@ -308,7 +313,7 @@ def _login(listener: str) -> str:
     )
 
 
-def _undeclared(role: Role, name: str, listener: ListenerProtection) -> Iterator[str]:
+def _undeclared(role: AuthRole, name: str, listener: ListenerProtection) -> Iterator[str]:
     """Ask for the declaration of each plugin of a listener that is assumed to have a role."""
     for check in listener.checks:
         if check.is_assumed and check.role is role:
