@@ -253,20 +253,23 @@ def test_a_command_is_unknown_after_a_second_journal_has_taken_its_receipt(port,
     assert "another journal has used the client id 'commander'" in caplog.text
 
 
+def is_queued(journal):
+    return journal._queue_lock._db.in_transaction
+
+
 def test_a_waiting_writer_precedes_the_next_transaction_of_the_current_writer(monkeypatch):
     monkeypatch.setattr("broker_ext.client.journal_file.QUEUE_S", TIMEOUT_S)
-    order, statements = [], []
+    order = []
 
     def write(file):
         with file.transaction(writes=True):
             order.append(file)
 
     with closing(JournalFile("j.db")) as looping, closing(JournalFile("j.db")) as waiting:
-        waiting.db.set_trace_callback(statements.append)
         with ThreadPoolExecutor() as pool:
             with looping.transaction(writes=True):
                 pool.submit(write, waiting)
-                wait_until(lambda: "BEGIN IMMEDIATE" in statements)
+                wait_until(lambda: is_queued(waiting))
             write(looping)
     assert order == [waiting, looping]
 

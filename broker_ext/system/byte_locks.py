@@ -1,4 +1,4 @@
-"""Locks on bytes of a file that last until their own descriptor is closed.
+"""Locks on a file, or on its bytes, that last until their own descriptor is closed.
 
 A process loses its POSIX locks, such as SQLite's, when it closes any descriptor of the file. Linux
 also has locks of an open file description, which outlast that. The store has its own such locks
@@ -13,7 +13,7 @@ from contextlib import suppress
 from struct import Struct
 from typing import Final
 
-if sys.platform == "linux":
+if sys.platform != "win32":
     import fcntl
 
 _F_OFD_SETLK: Final = 37
@@ -50,3 +50,35 @@ class ByteLocks:
         """Close the descriptors, which also drops this process's POSIX locks on their files."""
         while self._fds:
             os.close(self._fds.pop())
+
+
+class FileLock:
+    """A lasting, exclusive lock on a whole file, which is created if necessary.
+
+    On Windows the methods do nothing, because no lock ends there with another descriptor.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._fd: int | None = None
+
+    def take(self) -> bool:
+        """Lock the file without waiting. Returns False if another holder has the lock."""
+        if sys.platform != "win32":
+            if self._fd is None:
+                self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
+            try:
+                fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return False
+        return True
+
+    def release(self) -> None:
+        if sys.platform != "win32" and self._fd is not None:
+            fcntl.flock(self._fd, fcntl.LOCK_UN)
+
+    def close(self) -> None:
+        """Close the descriptor. ``take`` opens the file again."""
+        if self._fd is not None:
+            os.close(self._fd)
+            self._fd = None

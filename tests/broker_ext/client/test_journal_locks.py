@@ -53,6 +53,31 @@ def test_a_copy_costs_neither_the_connection_nor_later_writes(journal, has_secon
     assert seen_by_another_process(journal) == ["True", "1"]
 
 
+WRITER = """
+import sys
+from broker_ext.client import JournalError, journal_file
+journal = journal_file.JournalFile(sys.argv[1])
+journal_file.BUSY_S = 0.05
+print(flush=True)
+input()
+try:
+    with journal.transaction(writes=True):
+        print("entered")
+except JournalError as error:
+    print(error)
+"""
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_copy_during_a_transaction_lets_no_other_writer_in(journal, writes):
+    command = [sys.executable, "-c", WRITER, journal.path]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        other.stdout.readline()
+        with journal.transaction(writes=writes):
+            copy_folder(journal)
+            assert b"keeps the file locked" in other.communicate(b"\n")[0]
+
+
 def test_a_closed_journal_leaves_no_log_and_no_descriptor(journal):
     journal.close()
     assert not Path(f"{journal.path}-wal").exists()
