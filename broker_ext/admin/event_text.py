@@ -41,7 +41,7 @@ TEMPLATES: Final = {
     "allowed": "The ACL allows {client} its {why} again.",
     "publish_denied": "The ACL denied a message from {client} to {topic}.",
     "assigned": "An operator gave the session of {client} to {owner}.",
-    "will_recovered": "The will of {client} from before a restart became due: {outcome}.",
+    "will_recovered": "The will of {client} from before a restart: {outcome}.",
     "handshake_failed": "A handshake{origin} failed on listener {listener}: {reason}.",
     "connect_timeout": "A connection{origin} sent no CONNECT within connect_timeout.",
     "reloaded": "The broker reloaded its files.",

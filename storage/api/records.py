@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final, NamedTuple
 
-from storage.api.entry import Entry
+from storage.api.entry import RETAINED, Entry
 from storage.api.notices import NO_NOTICE, Notice
 
 INCARNATION_BYTES: Final = 16
@@ -313,6 +313,9 @@ class WillHeader(NamedTuple):
     """A stored will without its message. See Will.
 
     message_bytes: the size of the message.
+    retain: whether the message has the RETAIN flag.
+    topic_hash: equal for wills with the same topic. Valid only in this process.
+    digest: equal for wills with the same user, topic and payload. Valid only in this process.
     """
 
     client_id: bytes
@@ -322,6 +325,9 @@ class WillHeader(NamedTuple):
     due_ms: int
     number: int
     message_bytes: int
+    retain: bool
+    topic_hash: int
+    digest: int
 
     @property
     def is_due_at_start(self) -> bool:
@@ -354,8 +360,19 @@ class Will:
     @property
     def header(self) -> WillHeader:
         """The will without its message."""
-        owner = self.client_id, self.incarnation, self.user
-        return WillHeader(*owner, self.delay_s, self.due_ms, self.number, self.message.size)
+        message = self.message
+        return WillHeader(
+            self.client_id,
+            self.incarnation,
+            self.user,
+            self.delay_s,
+            self.due_ms,
+            self.number,
+            message.size,
+            bool(message.flags & RETAINED),
+            hash(message.topic),
+            hash((self.user, message.topic, message.payload)),
+        )
 
 
 @dataclass(slots=True)

@@ -64,8 +64,7 @@ async def test_the_will_of_the_last_connection_replaces_its_state(durable_broker
     await application(broker, b"second")
     await broker.restart()
     assert await recover(broker) == ([b"offline"], b"offline")
-    assert ("second", "published") in outcomes(broker)
-    assert len(outcomes(broker)) == 2
+    assert outcomes(broker) == [("second", "published")]
 
 
 async def test_recovered_wills_that_share_a_topic_are_all_published(broker):
@@ -118,25 +117,144 @@ async def test_a_program_under_a_new_id_supersedes_its_wills_of_two_restarts(bro
     assert await recover(broker) == ([], b"online")
 
 
-@pytest.mark.parametrize("other", ["old id", "other user", "other payload", "has left"])
-async def test_another_client_does_not_supersede_a_will(broker, other):
-    async def device(client_id, payload=b"offline", user=b"fleet"):
-        return await broker.connect(client_id, clean=True, will=will(b"state", payload), user=user)
+async def device(broker, client_id, payload=b"offline", *, retain=False, clean=True, **more):
+    last_words = will(b"state", payload, retain=retain)
+    client = await broker.connect(client_id, clean=clean, will=last_words, **more)
+    await set_state(client)
+    return client
 
-    await set_state(await device(b"dead"))
+
+async def leave(client):
+    await client.disconnect()
+    await client.closed()
+
+
+@pytest.mark.parametrize("other", ["old id", "other user", "resumed session"])
+async def test_another_client_does_not_supersede_a_will(broker, other):
+    await device(broker, b"dead", user=b"fleet")
     if other == "old id":
-        await device(b"other")
+        await device(broker, b"other", user=b"fleet")
+    elif other == "resumed session":
+        await leave(await device(broker, b"other", clean=False, user=b"fleet"))
     await broker.crash_and_restart()
-    client = await device(
-        b"other",
-        payload=b"other" if other == "other payload" else b"offline",
-        user=b"guest" if other == "other user" else b"fleet",
-    )
-    if other == "has left":
-        await client.disconnect()
-        await client.closed()
+    user = b"guest" if other == "other user" else b"fleet"
+    await device(broker, b"other", clean=other != "resumed session", user=user)
     assert await recover(broker) == ([b"offline"], b"online")
     assert outcomes(broker) == [("dead", "published")]
+
+
+async def test_a_will_stays_cancelled_after_its_program_has_left_normally(broker):
+    await device(broker, b"first")
+    await broker.crash_and_restart()
+    await leave(await device(broker, b"second"))
+    await broker.crash_and_restart()
+    assert await recover(broker) == ([], b"online")
+
+
+@pytest.mark.parametrize("runs", [[b"a", b"b", b"c"], [b"a", b"a", b"a"]])
+@pytest.mark.parametrize("clean", [False, True])
+async def test_a_job_that_runs_again_and_again_cancels_one_will(broker, runs, clean):
+    for number in range(4):
+        await device(broker, b"dead-%d" % number)
+    await broker.crash_and_restart()
+    for client_id in runs:
+        await leave(await device(broker, client_id, clean=clean))
+    assert await recover(broker) == ([b"offline"] * 3, b"online")
+
+
+@pytest.mark.parametrize("clean", [False, True])
+async def test_no_will_is_left_if_a_new_id_returns_before_the_old_ids(broker, clean):
+    for client_id in (b"fixed-0", b"random-0", b"fixed-1"):
+        await device(broker, client_id, clean=clean)
+    await broker.crash_and_restart()
+    for client_id in (b"random-1", b"fixed-0", b"fixed-1"):
+        await device(broker, client_id, clean=clean)
+    assert await recover(broker) == ([], b"online")
+
+
+async def test_a_newcomer_cancels_the_equal_will_that_is_due_first(broker):
+    await device(broker, b"fixed")
+    await (await broker.dial()).connect(b"", clean=True, will=will(b"state", b"offline"))
+    await broker.crash_and_restart()
+    await device(broker, b"new")
+    pass_time(broker, 10)
+    await wills(broker)
+    await device(broker, b"fixed")
+    assert [outcome for _, outcome in outcomes(broker)] == ["superseded"]
+
+
+async def test_the_successor_on_a_lost_node_needs_a_successor_too(broker):
+    for client_id in (b"first", b"dead"):
+        await device(broker, client_id)
+    await broker.crash_and_restart()
+    await device(broker, b"second")
+    broker.session(b"second").peer.finish(NODE_LOST)
+    await device(broker, b"third")
+    assert await recover(broker) == ([b"offline"], b"online")
+
+
+async def test_devices_that_were_lost_with_one_node_do_not_cancel_each_other(broker):
+    for client_id in (b"a", b"b"):
+        await device(broker, client_id)
+    for client_id in (b"a", b"b"):
+        broker.session(client_id).peer.finish(NODE_LOST)
+    assert await recover(broker) == ([b"offline"] * 2, b"online")
+
+
+async def test_a_differing_will_precedes_the_messages_of_the_returned_program(broker):
+    await device(broker, b"first", b"offline since 1")
+    await broker.crash_and_restart()
+    await broker.offline_session(b"monitor", b"state")
+    await device(broker, b"second", b"offline since 2")
+    assert await broker.history() == [b"offline since 1", b"online"]
+    assert await recover(broker) == ([], b"online")
+
+
+@pytest.mark.parametrize("reason", ["retained", "other user", "second will", "resumed neighbour"])
+async def test_a_newcomer_does_not_hasten_the_will_of_a_slow_device(broker, reason):
+    await device(broker, b"slow", b"slow is off", retain=reason == "retained", user=b"fleet")
+    if reason in {"second will", "resumed neighbour"}:
+        neighbour = await device(broker, b"quick", b"quick is off", clean=False)
+        if reason == "resumed neighbour":
+            await leave(neighbour)
+    await broker.crash_and_restart()
+    if reason in {"second will", "resumed neighbour"}:
+        await device(broker, b"quick", b"quick is off", clean=False)
+    user = b"guest" if reason == "other user" else b"fleet"
+    await device(broker, b"new", b"new is off", user=user)
+    assert b"slow is off" in await wills(broker)
+
+
+async def test_a_newcomer_does_not_cut_a_will_delay_short(broker):
+    await delayed(broker)
+    await broker.crash_and_restart()
+    await broker.connect(b"new", clean=True, will=will(b"w", b"other"))
+    assert sorted(await wills(broker)) == [b"gone", b"other"]
+
+
+@pytest.mark.parametrize("restarts", [1, 2])
+@pytest.mark.parametrize("prefix", [b"old-", b"new-"])
+async def test_retained_wills_that_name_their_devices_are_published(broker, restarts, prefix):
+    for name in (b"a", b"b", b"c", b"d"):
+        await device(broker, b"old-" + name, name, retain=True)
+    for _ in range(restarts):
+        await broker.crash_and_restart()
+        for name in (b"b", b"d"):
+            await device(broker, prefix + name, name, retain=True)
+    assert await recover(broker) == ([b"a", b"c"], b"c")
+
+
+@pytest.mark.parametrize("clean", [False, True])
+@pytest.mark.parametrize(
+    "steps", ["1 2 restart 3", "1 restart 2 restart 3", "1 restart 2 restart 2", "1 restart 2 2"]
+)
+async def test_a_retained_status_with_a_timestamp_ends_as_online(broker, steps, clean):
+    for step in steps.encode().split():
+        if step == b"restart":
+            await broker.crash_and_restart()
+        else:
+            await device(broker, b"run-" + step, b"offline " + step, retain=True, clean=clean)
+    assert await recover(broker) == ([], b"online")
 
 
 @pytest.mark.parametrize(("client_id", "delay_s"), [(b"device", 150), (b"", 10)])

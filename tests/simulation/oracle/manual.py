@@ -114,6 +114,7 @@ WILL_DROPPED = cite(
 )
 WILL_DELETED = cite("will deleted", "mqtt", "is deleted if its client id connects in that time")
 WILL_DISCARDED = cite("will discarded", "events", "`publish_wills_after_crash` is off")
+WILL_EARLY = cite("will early", "mqtt", "It is published at once, before the new connection's")
 WILL_SUPERSEDED = cite("will superseded", "mqtt", "its topic has a newer retained message.")
 
 # Why the accounts differ

@@ -61,7 +61,8 @@ def _not_published(evidence, link):
     ):
         problem = "after its DISCONNECT"
     elif link.is_accepted and later and not is_ended_first and _is_in_time(time, link, later[0]):
-        problem = f"although {later[0]} has returned in time"
+        is_early = _may_make_way(evidence, link, at) and evidence.grants(manual.WILL_EARLY)
+        problem = "" if is_early else f"although {later[0]} has returned in time"
     elif (
         link.is_accepted
         and at < link.alive + delay_s - 0.05
@@ -74,6 +75,16 @@ def _not_published(evidence, link):
         yield Finding(
             "false-will", f"the will of {link} is published {problem}", at, link.client, will
         )
+
+
+def _may_make_way(evidence, link, at):
+    """Whether another client may have started a session with a will for the same topic."""
+    return not (link.will.retain or link.will_delay_s) and any(
+        one.will and one.will.topic == link.will.topic and not one.is_present
+        for client, links in evidence.links.items()
+        for one in links
+        if client != link.client and link.opened < one.opened < at
+    )
 
 
 def _is_in_time(time, link, following):
