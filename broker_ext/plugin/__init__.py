@@ -25,7 +25,7 @@ is replaced. An incompatible amqtt therefore stops the start with a clear error.
     logins          decides who may connect, and as which user
     login_function  the function of ``DurableBroker(login=...)``
     attached_login  asks that function in an attached program
-    authenticators  what each authentication plugin of amqtt verifies
+    authenticators  classifies each authentication plugin by what it verifies
     answers         awaits what an access check has forgotten to await
     certificates    the TLS files of one listener
     file_plugins    password and ACL files as amqtt plugins
@@ -33,6 +33,7 @@ is replaced. An incompatible amqtt therefore stops the start with a clear error.
     amqtt_plugins   calls the broker's other plugins, and fires their events
     hooks           the plugin calls and events of one connection
     topic_checks    ACLs and topic plugins
+    acl_wildcards   keeps the wildcards of amqtt's ACL plugin from granting ``$`` topics
     passwords       password files as authenticators, also in place of FileAuthPlugin
     sys_topics      supplies metrics to amqtt's BrokerSysPlugin
     session_db      imports the database of amqtt's SessionDBPlugin

@@ -118,14 +118,9 @@ class Refusals:
 
     def _added_listener(self) -> Iterator[str]:
         added = self._protection.listeners["default"]
-        if not (self._settings.is_default_added and added.is_open):
+        if not self._settings.is_default_added or self._protection.admits_nobody("default"):
             return
-        if any(
-            not other.is_open
-            or other.options.require_certificate
-            or (other.options.acl_file and not added.options.acl_file)
-            for other in self._served.values()
-        ):
+        if any(_lacks_protection(added, other) for other in self._served.values()):
             bind = self._configs["default"].bind
             yield (
                 f"no listener is named 'default', so the broker would add one on {bind} without "
@@ -220,7 +215,9 @@ class Refusals:
                 yield (
                     f"the publish_acl of {name} is missing or empty, so every client could publish "
                     "to every topic: list the topics of each user, as in "
-                    '`publish_acl: {sensor: ["sensors/#"]}`'
+                    '`publish_acl: {sensor: ["sensors/#"]}`, or keep publishing open with an '
+                    "`acl_file` under access that has the lines `pattern #` and "
+                    "`pattern read $SYS/#`"
                 )
             if {*publishers, *(plugin._get_config_option("acl", None) or ())} - {"anonymous"}:
                 # unlike an ACL file, the plugin sees a name that only a ban list has checked
@@ -281,6 +278,17 @@ class Refusals:
                 f"listener {name!r} accepts a password only if both the password file and the "
                 "login function accept the password"
             )
+
+
+def _lacks_protection(listener: ListenerProtection, other: ListenerProtection) -> bool:
+    """Whether a listener lacks the login, the client certificate or the ACL of another one."""
+    options = other.options
+    return bool(
+        (listener.is_open and not other.is_open)
+        # with user_from, the certificate is a login, and the listener has another login instead
+        or (options.require_certificate and not options.user_from)
+        or (options.acl_file and not listener.options.acl_file)
+    )
 
 
 def _has_guests(listener: ListenerProtection) -> bool:

@@ -22,6 +22,7 @@ CERTIFIED = {"listeners": {"devices": MTLS}}
 @pytest.fixture(autouse=True)
 def _files(ca):  # noqa: ARG001
     write("passwd", users("alice"))
+    write("acl", "pattern #")
 
 
 def checked(listeners, access, *flags, plugins=None):
@@ -47,6 +48,15 @@ def test_the_check_refuses_an_added_listener_that_is_open(access, plugins):
     assert ended.code == 1
     assert REFUSAL in ended.err
     assert "`default: {bind: 127.0.0.1:1883}`" in ended.err
+
+
+@pytest.mark.parametrize("options", [{"acl_file": "acl"}, {"require_certificate": True}])
+@pytest.mark.parametrize(("login", "plugins"), [(PASSWORDS, {}), ({}, FILE_AUTH)])
+def test_the_common_login_does_not_replace_an_acl_or_a_certificate(options, login, plugins):
+    access = login | {"listeners": {"devices": options}}
+    assert REFUSAL in checked(DEVICES, access, plugins=plugins).err
+    for default in {"bind": None}, {"bind": "127.0.0.1:1883"}:
+        assert checked(DEVICES | {"default": default}, access, plugins=plugins).code == 0
 
 
 @pytest.mark.linux("shards")
@@ -77,7 +87,8 @@ def test_an_intended_open_listener_is_accepted(listeners, access, flags):
 
 
 @pytest.mark.parametrize(
-    ("access", "plugins"), [(CERTIFIED | PASSWORDS, {}), (CERTIFIED, FILE_AUTH)]
+    ("access", "plugins"),
+    [(CERTIFIED | PASSWORDS, {}), (CERTIFIED, FILE_AUTH), (PASSWORDS | {"acl_file": "acl"}, {})],
 )
 def test_an_added_listener_with_a_login_is_accepted(access, plugins):
     ended = checked(DEVICES, access, plugins=plugins)
