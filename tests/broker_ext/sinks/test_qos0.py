@@ -15,11 +15,19 @@ from broker_ext.admin.trace import trace
 from broker_ext.config.sinks import BridgeSettings
 from broker_ext.sinks import bridge
 from broker_ext.sinks.qos0_buffer import FULL
-from broker_ext.sinks.qos0_policy import OUTAGE_TOPICS, OVERTAKEN_MAX
+from broker_ext.sinks.qos0_topics import OUTAGE_TOPICS, REFUSALS_MAX
 from storage.api.errors import StoreUnavailable
 from tests.broker_ext.sinks.receiver import Answer, answering
 from tests.broker_ext.sinks.remote import scripted
-from tests.broker_ext.sinks.steps import advance, backlog, dead_letters, done, publish, sink
+from tests.broker_ext.sinks.steps import (
+    advance,
+    backlog,
+    dead_letters,
+    done,
+    publish,
+    run_for,
+    sink,
+)
 from tests.broker_ext.sinks.webhooks import bodies, hook
 from tests.support.mqtt import running
 from tests.support.waiting import until
@@ -41,6 +49,14 @@ def numbered(count):
 async def at_rest(broker):
     """Wait until no QoS 0 message is in flight."""
     await until(lambda: not sink(broker).dispatcher._qos0_policy.sending)
+
+
+async def seconds(broker, count):
+    """Advance the clock second by second, with no QoS 0 message in flight."""
+    await at_rest(broker)
+    for _ in range(count):
+        await advance(broker, ms=1000)
+        await at_rest(broker)
 
 
 def stall(receiver):
@@ -179,20 +195,23 @@ async def test_a_failed_message_is_not_repeated_and_blocks_no_other(status, work
 
 @pytest.mark.parametrize("workers", [1, 4])
 @pytest.mark.parametrize("status", [403, 404, 503])
-async def test_a_message_that_alone_is_refused_blocks_no_other_and_is_dropped(status, workers):
+async def test_a_message_that_alone_is_refused_blocks_no_other_topic_and_is_dropped(
+    status, workers
+):
     async with webhook(workers=workers) as (broker, receiver):
         receiver.decide = lambda request: Answer(status if request.body == b"bad" else 204)
-        await publish(broker, b"bad", *numbered(10), qos=0)
-        await until(lambda: sink(broker).metrics.done == 10)
-        for _ in range(OVERTAKEN_MAX):
+        await publish(broker, b"bad", qos=0)
+        for count in range(1, REFUSALS_MAX + 1):
             await at_rest(broker)
-            await publish(broker, b"later", qos=0, topic=b"alerts/b")
+            await publish(broker, b"other", qos=0, topic=b"alerts/b")
+            await until(lambda count=count: sink(broker).metrics.done == count)
+            await advance(broker, ms=1000)
         await until(lambda: not sink(broker).dispatcher.in_memory)
         assert (sink(broker).metrics.dropped_qos0, sink(broker).trouble) == (1, "")
 
 
 @pytest.mark.parametrize(("workers", "topics"), [(1, 1), (4, 1), (4, 30)])
-@pytest.mark.parametrize("status", [302, 401, 404, 503])
+@pytest.mark.parametrize("status", [302, 401, 404, 429, 503])
 async def test_an_endpoint_that_refuses_all_loses_nothing_and_is_reported(status, workers, topics):
     async with webhook(workers=workers) as (broker, receiver):
         await publish(broker, b"before", qos=0)
@@ -200,19 +219,17 @@ async def test_an_endpoint_that_refuses_all_loses_nothing_and_is_reported(status
         receiver.default = Answer(status)
         for number, payload in enumerate(numbered(30)):
             await publish(broker, payload, qos=0, topic=b"alerts/%d" % (number % topics))
-        await at_rest(broker)
+        await seconds(broker, 1)
         assert sink(broker).trouble == f"HTTP {status}"
         before = len(receiver.requests)
-        for _ in range(40):
-            await advance(broker, ms=1000)
-            await at_rest(broker)
-        assert len(receiver.requests) == before + 40
+        await seconds(broker, 40)
+        refused = len(receiver.requests)
+        assert 40 <= refused - before <= 40 + 40 // REFUSALS_MAX
         receiver.default = Answer()
         await advance(broker, ms=1000)
         await until(lambda: not sink(broker).dispatcher.in_memory)
-        accepted = bodies(receiver)[before + 40 :]
-        assert sorted(accepted, key=int) == numbered(30)
-        assert workers > 1 or accepted[1:] == sorted(accepted[1:], key=int)
+        accepted = bodies(receiver)[refused:]
+        assert (accepted if workers == 1 else sorted(accepted, key=int)) == numbered(30)
         assert (sink(broker).metrics.dropped_qos0, sink(broker).trouble) == (0, "")
 
 
@@ -228,7 +245,7 @@ async def test_refused_messages_count_towards_the_limit_of_the_buffer():
 
 
 @pytest.mark.parametrize("workers", [1, 4])
-@pytest.mark.parametrize("status", [400, 404, 500, 503])
+@pytest.mark.parametrize("status", [400, 404, 429, 500, 503])
 async def test_a_topic_that_always_fails_blocks_no_other(status, workers):
     async with webhook(workers=workers) as (broker, receiver):
         receiver.decide = lambda request: Answer(status if request.body == b"bad" else 204)
@@ -243,10 +260,7 @@ async def test_an_outage_behind_a_proxy_costs_few_messages(topics, lost):
         receiver.default = Answer(502)
         for number in range(100):
             await publish(broker, b"reading", qos=0, topic=b"alerts/%d" % (number % topics))
-        for _ in range(3):
-            await at_rest(broker)
-            await advance(broker, ms=1000)
-        await at_rest(broker)
+        await seconds(broker, 3)
         assert sink(broker).metrics.dropped_qos0 == lost + 3
         receiver.default = Answer()
         await advance(broker, ms=1000)
@@ -270,21 +284,69 @@ async def test_messages_wait_while_the_endpoint_is_unreachable_or_throttles():
 
 
 @pytest.mark.parametrize("workers", [1, 4])
-async def test_a_stored_message_that_qos_0_has_crowded_out_goes_first_after_the_pause(workers):
+@pytest.mark.parametrize("status", [429, 503])
+async def test_a_stored_message_that_qos_0_has_crowded_out_goes_first(status, workers):
     async with webhook(workers=workers) as (broker, receiver):
         await publish(broker, b"accepted", qos=0)
         await receiver.count(1)
         await at_rest(broker)
-        accepting, receiver.default = receiver.default, Answer(429)
+        accepting, receiver.default = receiver.default, Answer(status)
         await publish(broker, *numbered(20), topic=b"alerts/readings", qos=0)
         await until(lambda: len(receiver.requests) > 1)
         await at_rest(broker)
         await publish(broker, b"alarm")
-        await until(lambda: sink(broker).dispatcher.policy.is_failing)
+        await until(lambda: sink(broker).metrics.released)
         receiver.default, refused = accepting, len(receiver.requests)
         await advance(broker, ms=1000)
         await receiver.count(refused + 21)
-        assert bodies(receiver)[refused] == b"alarm"
+        assert (bodies(receiver)[refused], receiver.requests[refused].attempt) == (b"alarm", 1)
+
+
+@pytest.mark.parametrize("bad_readings", [0, 100])
+async def test_a_stored_message_that_always_gets_503_uses_up_its_attempts(bad_readings):
+    async with webhook(retry=(1, 1)) as (broker, receiver):
+        receiver.decide = lambda request: Answer(503 if request.body == b"bad" else 204)
+        await publish(broker, *[b"bad"] * bad_readings, qos=0, topic=b"alerts/bad")
+        await at_rest(broker)
+        await publish(broker, b"reading", qos=0)
+        await at_rest(broker)
+        await publish(broker, b"bad")
+        for _ in range(8):
+            await publish(broker, b"reading", qos=0)
+            await run_for(broker, 1)
+        assert sink(broker).metrics.dead == 1
+
+
+async def test_a_topic_has_one_request_at_a_time_and_other_topics_do_not_wait():
+    async with webhook() as (broker, receiver):
+        receiver.answers.append(first := Answer(stall=asyncio.Event()))
+        await publish(broker, *numbered(5), qos=0)
+        await receiver.count(1)
+        await publish(broker, b"other", qos=0, topic=b"alerts/b")
+        await until(lambda: sink(broker).metrics.done)
+        assert bodies(receiver) == [b"0", b"other"]
+        first.stall.set()
+        await receiver.count(6)
+        assert bodies(receiver)[2:] == numbered(5)[1:]
+
+
+async def test_with_one_worker_no_refused_value_follows_a_retained_message():
+    async with webhook(workers=1) as (broker, receiver):
+        receiver.answers.append(Answer(503))
+        await publish(broker, b"old", qos=0, retain=True)
+        await at_rest(broker)
+        await publish(broker, b"new", retain=True)
+        await done(broker, 1)
+        await seconds(broker, 2)
+        assert bodies(receiver) == [b"old", b"new"]
+
+
+async def test_a_reading_does_not_overtake_a_stored_message_that_is_not_claimed_yet():
+    async with webhook(workers=1, outstanding=1) as (broker, receiver):
+        await publish(broker, *numbered(5))
+        await publish(broker, b"reading", qos=0)
+        await receiver.count(6)
+        assert bodies(receiver) == [*numbered(5), b"reading"]
 
 
 async def test_the_log_has_the_count_of_all_drops(caplog):
@@ -396,10 +458,31 @@ async def test_a_bridge_sink_keeps_the_order_of_each_qos_through_an_outage(monke
         assert sorted(remote.payloads(), key=is_qos0) == sorted(numbered(300), key=is_qos0)
 
 
-@pytest.mark.parametrize("reaction", [0x87, 0x80, "drop"])
-async def test_a_bridge_sink_sends_a_refused_qos_0_message_once(monkeypatch, reaction):
+@pytest.mark.parametrize(("qos0", "qos"), [(None, 0), (True, 1)])
+async def test_a_bridge_sink_raises_qos_0_only_for_the_outbox(monkeypatch, qos0, qos):
+    async with bridge_sink(monkeypatch, qos0=qos0) as (broker, remote):
+        await publish(broker, *numbered(300), qos=0)
+        await until(lambda: sink(broker).metrics.done == 300)
+        assert [(one.payload, one.qos) for one in remote.seen] == [(n, qos) for n in numbered(300)]
+
+
+@pytest.mark.parametrize(("size", "ahead"), [(10, 19), (100_000, 3)])
+async def test_a_stored_message_follows_little_qos_0_on_a_slow_link(monkeypatch, size, ahead):
+    async with bridge_sink(monkeypatch, inflight=20) as (broker, remote):
+        await until(lambda: sink(broker).sender.is_ready)
+        (peer,) = remote.peers
+        peer.transport.pause_reading()
+        await publish(broker, *[bytes(size)] * 50, qos=0)
+        await publish(broker, b"alarm", topic=b"alerts/alarm")
+        await until(lambda: sink(broker).dispatcher.leased)
+        peer.transport.resume_reading()
+        await remote.until(lambda r: len(r.taken) == 51)
+        assert remote.payloads().index(b"alarm") == ahead
+
+
+async def test_a_bridge_sink_resends_no_qos_0_message_after_a_lost_connection(monkeypatch):
     async with bridge_sink(monkeypatch, inflight=1) as (broker, remote):
-        remote.decide = lambda packet: reaction if packet.payload == b"bad" else 0
+        remote.decide = lambda packet: "drop" if packet.payload == b"bad" else 0
         await publish(broker, b"bad", b"reading", qos=0)
         await publish(broker, b"alarm")
         await done(broker, 1)

@@ -1,0 +1,223 @@
+"""Chooses the topic whose QoS 0 message a sink sends next. This module does no I/O.
+
+A webhook sends one message of a topic at a time, so that the receiver ends with the latest value.
+A topic with more than BACKLOG_MAX waiting messages may use several workers, to catch up.
+
+A message that fails is dropped, unless a webhook has certainly not processed it. Sending on through
+an outage could therefore drop every message. But pausing after each failure would let one device's
+bad messages block all other devices. So only *probes* are slowed down:
+
+- A topic whose last message has failed is *suspect*, and its messages are probes.
+- If many topics have failed without a success in between, every message is a probe.
+- One probe is in flight at a time. After ERRORS_BEFORE_PAUSE failures in a row, a probe follows
+  PAUSE_MS after the last failure.
+
+After a *refusal*, such as 404, 429 or 503, the message keeps its place, and its topic waits for
+PAUSE_MS. The cause may be the endpoint or only the message. Except after a 429, the message is
+dropped on either of two kinds of evidence:
+
+- The endpoint has accepted another message during REFUSALS_MAX of these waits.
+- The endpoint accepts a *follower*: a later message of the topic, which is sent right after every
+  REFUSALS_MAX-th refusal. An outage seldom ends between these two requests.
+
+These failures never pause the sink's stored messages.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from typing import Final
+
+from broker_ext.sinks.policy import ERRORS_BEFORE_PAUSE, SendResult
+from broker_ext.sinks.qos0_buffer import Qos0Buffer, Qos0Message
+from storage.api.outbox import Failure
+
+BACKLOG_MAX: Final = 10
+PAUSE_MS: Final = 1000
+OUTAGE_TOPICS: Final = 20
+BUSY_TOPICS: Final = 5
+"""Replaces OUTAGE_TOPICS after a 429 or 503, because a rate limit refuses again each second."""
+REFUSALS_MAX: Final = 5
+SKIPPED_MAX: Final = 10
+"""How many refused messages a follower may overtake, and so the most that a wrong guess drops."""
+SUSPECTS_MAX: Final = 100
+"""Beyond this number, the topic whose last failure is the oldest is forgotten."""
+REFUSED: Final = "the endpoint refuses them, but accepts other messages"
+
+
+@dataclass(slots=True)
+class _Suspect:
+    """A topic whose last message has failed.
+
+    due_ms: the end of the topic's wait.
+    refusals: how many waits the topic has had.
+    overtaken: in how many waits the endpoint has accepted another message.
+    is_overtaken: the latest wait is one of those.
+    skipped: how many messages the latest follower has skipped.
+    """
+
+    due_ms: int = 0
+    refusals: int = 0
+    overtaken: int = 0
+    is_overtaken: bool = False
+    skipped: int = 0
+
+
+class Qos0Topics:
+    """The order and the failures of the QoS 0 topics of one sink.
+
+    is_ordered: the destination gets concurrent sends in order. A message that has failed must not
+        be sent again, because newer messages were sent.
+    cause: the failure that makes messages wait, or "".
+    """
+
+    def __init__(self, buffer: Qos0Buffer, *, is_ordered: bool) -> None:
+        self.cause = ""
+        self._buffer = buffer
+        self._is_ordered = is_ordered
+        self._in_flight: Counter[bytes] = Counter()
+        self._suspects: dict[bytes, _Suspect] = {}
+        """In the order of their last failures, so that the topics take turns to probe."""
+        self._probe: Qos0Message | None = None
+        self._follower: Qos0Message | None = None
+        self._follower_ms = 0
+        """When the refusal has arrived that the follower is for."""
+        self._paused_until_ms = self._next_probe_ms = 0
+        self._errors = self._failed_topics = 0
+        self._is_outage = False
+
+    # ---------------------------------------------------------------------- what to send
+
+    def is_suspect(self, topic: bytes) -> bool:
+        """Return whether the last message of a topic has failed."""
+        return topic in self._suspects
+
+    def next_message(self, now_ms: int) -> Qos0Message | None:
+        """Return the message that may be sent next, if there is one."""
+        if self._may_follow(now_ms):
+            return self._follower
+        healthy = self._buffer.first(self._is_healthy_and_free)
+        if healthy and not self.may_send(healthy, now_ms):
+            return None
+        if healthy and self._is_outage:  # a run of bad topics only looks like an outage
+            return healthy
+        heads = (one[0] for one in map(self._buffer.of_topic, self._suspects) if one)
+        probe = next((one for one in heads if self.may_send(one, now_ms)), None)
+        return min(healthy, probe) if healthy and probe else healthy or probe
+
+    def may_send(self, message: Qos0Message, now_ms: int) -> bool:
+        """Return whether the oldest message of a topic may be sent."""
+        topic = message.entry.topic
+        if now_ms < self._paused_until_ms or not self._is_free(topic):
+            return False
+        if (suspect := self._suspects.get(topic)) and now_ms < suspect.due_ms:
+            return False
+        may_probe = self._probe is None and now_ms >= self._next_probe_ms
+        return may_probe or not self._is_probe(topic)
+
+    def _may_follow(self, now_ms: int) -> bool:
+        follower = self._follower
+        is_in_time = self._paused_until_ms <= now_ms < self._follower_ms + PAUSE_MS // 10
+        if follower is None or self._probe or not is_in_time:
+            return False
+        return follower in self._buffer.of_topic(follower.entry.topic)
+
+    def _is_free(self, topic: bytes) -> bool:
+        if self._is_ordered or topic not in self._in_flight:
+            return True
+        return len(self._buffer.of_topic(topic)) > BACKLOG_MAX
+
+    def _is_healthy_and_free(self, topic: bytes) -> bool:
+        return topic not in self._suspects and self._is_free(topic)
+
+    def _is_probe(self, topic: bytes) -> bool:
+        return self._is_outage or topic in self._suspects
+
+    def begin_send(self, message: Qos0Message) -> None:
+        """Take a message from the buffer."""
+        self._buffer.remove(message)
+        self._in_flight[message.entry.topic] += 1
+        if self._is_probe(message.entry.topic):
+            self._probe = message
+
+    # ------------------------------------------------------------- what follows a result
+
+    def end_send(self, message: Qos0Message, sent: SendResult, now_ms: int) -> None:
+        """Note the result of a send. A message that has failed is dropped or put back."""
+        topic, is_follower = message.entry.topic, message is self._follower
+        self._in_flight[topic] -= 1
+        if not self._in_flight[topic]:
+            del self._in_flight[topic]
+        if message is self._probe:
+            self._probe = self._follower = None
+        if sent.failure is Failure.EXPIRED:
+            return
+        if sent.is_unreachable:
+            self._buffer.put_back(message)
+            self._pause(sent, now_ms)
+        elif sent.failure in {Failure.NONE, Failure.REJECTED}:
+            if sent.failure:
+                self._buffer.drop(1, sent.detail)
+            if is_follower:
+                self._buffer.drop_older(topic, lambda one: one.number < message.number, REFUSED)
+            self._suspects.pop(topic, None)
+            self._errors = self._failed_topics = self._next_probe_ms = 0
+            self._is_outage = False
+            self.note_answer(now_ms)
+        else:
+            suspect = self._note_error(topic, sent, now_ms)
+            if sent.is_refused:
+                self._note_refusal(message, suspect, sent, now_ms)
+            else:
+                self._buffer.drop(1, sent.detail)
+
+    def note_answer(self, now_ms: int) -> None:
+        """Note that the destination has accepted or rejected a message of any QoS."""
+        self.cause = ""
+        for suspect in self._suspects.values():
+            # After the wait, an answer may only show that a rate limit has capacity again.
+            suspect.is_overtaken |= now_ms < suspect.due_ms
+
+    def _pause(self, sent: SendResult, now_ms: int) -> None:
+        self._paused_until_ms = max(self._paused_until_ms, now_ms + PAUSE_MS, sent.retry_at_ms)
+        self.cause = sent.detail
+
+    def _note_error(self, topic: bytes, sent: SendResult, now_ms: int) -> _Suspect:
+        is_new = topic not in self._suspects
+        suspect = self._suspects[topic] = self._suspects.pop(topic, None) or _Suspect()
+        if len(self._suspects) > SUSPECTS_MAX:
+            del self._suspects[next(iter(self._suspects))]
+        self._errors += 1
+        self._failed_topics += is_new
+        self._is_outage |= self._failed_topics >= (BUSY_TOPICS if sent.is_busy else OUTAGE_TOPICS)
+        if self._errors >= ERRORS_BEFORE_PAUSE:
+            self._next_probe_ms, self.cause = now_ms + PAUSE_MS, sent.detail
+        # The Retry-After of a 429 may concern one device, until a second topic gets it too.
+        is_for_all = self._is_outage or (is_new and self._failed_topics > 1)
+        if sent.retry_at_ms and (is_for_all or sent.failure is not Failure.THROTTLED):
+            self._pause(sent, now_ms)
+        return suspect
+
+    def _note_refusal(
+        self, message: Qos0Message, suspect: _Suspect, sent: SendResult, now_ms: int
+    ) -> None:
+        is_new_wait = now_ms >= suspect.due_ms  # else a concurrent send or a follower has failed
+        suspect.due_ms = max(suspect.due_ms, now_ms + PAUSE_MS, sent.retry_at_ms)
+        if self._errors > 1 or sent.retry_at_ms:
+            self.cause = sent.detail
+        if not is_new_wait or sent.failure is Failure.THROTTLED:
+            self._buffer.put_back(message)
+            return
+        suspect.refusals += 1
+        suspect.overtaken += suspect.is_overtaken
+        suspect.is_overtaken = False
+        if suspect.overtaken >= REFUSALS_MAX:
+            self._buffer.drop(1, REFUSED)
+            suspect.due_ms = suspect.refusals = suspect.overtaken = suspect.skipped = 0
+            return
+        self._buffer.put_back(message)
+        waiting = self._buffer.of_topic(message.entry.topic)
+        if suspect.refusals % REFUSALS_MAX == 0 and len(waiting) > 1 and not self._probe:
+            suspect.skipped = suspect.skipped % min(len(waiting) - 1, SKIPPED_MAX) + 1
+            self._follower, self._follower_ms = waiting[suspect.skipped], now_ms

@@ -1,0 +1,127 @@
+"""The order and the failures of QoS 0 topics, with the policy alone and in virtual time."""
+
+import random
+
+import pytest
+
+from broker_ext.sinks.policy import SendResult
+from broker_ext.sinks.qos0_buffer import Qos0Buffer, Qos0Message
+from broker_ext.sinks.qos0_policy import Qos0Policy
+from broker_ext.sinks.qos0_topics import BACKLOG_MAX, SKIPPED_MAX
+from broker_ext.sinks.webhook import result_of
+from storage.api import Entry
+
+REQUEST_MS = 10
+
+
+class Webhook:
+    """Sends in rounds of REQUEST_MS. ``answer`` maps a message and the time to a status code."""
+
+    def __init__(self, topics, answer, workers=4, retry_after_ms=0):
+        self.dropped = self.now_ms = 0
+        self.buffer = Qos0Buffer(1 << 30, self._drop)
+        self.policy = Qos0Policy(self.buffer, workers, is_ordered=False)
+        self.answer, self.workers, self.retry_after_ms = answer, workers, retry_after_ms
+        self.rounds, self.accepted = [], []
+        for number, topic in enumerate(topics):
+            self.buffer.add(Qos0Message(number, 0, 0, Entry(0, b"%d" % topic, b"", 0)))
+
+    def _drop(self, count, _why):
+        self.dropped += count
+
+    def _take(self):
+        return self.policy.take(self.workers, self.now_ms, has_due=False, has_unsent=False)
+
+    def run(self, seconds):
+        until_ms = self.now_ms + 1000 * seconds
+        while self.buffer and self.now_ms < until_ms:
+            messages = list(iter(self._take, None))
+            self.rounds.append([one.number for one in messages])
+            self.now_ms += REQUEST_MS
+            for message in messages:
+                status = self.answer(message, self.now_ms)
+                sent = SendResult()
+                if status == 200:
+                    self.accepted.append(message.number)
+                else:
+                    retry_at_ms = self.retry_after_ms and self.now_ms + self.retry_after_ms
+                    sent = result_of(status, retry_at_ms)
+                self.policy.end_send(message, sent, self.now_ms)
+        return self
+
+    @property
+    def requests(self):
+        return sum(map(len, self.rounds))
+
+
+def rate_limit(status, rate):
+    tokens, last_ms = rate, 0
+
+    def answer(_, now_ms):
+        nonlocal tokens, last_ms
+        tokens, last_ms = min(rate, tokens + (now_ms - last_ms) * rate / 1000), now_ms
+        if tokens < 1:
+            return status
+        tokens -= 1
+        return 200
+
+    return answer
+
+
+def test_a_long_backlog_uses_several_workers_and_its_last_values_go_alone():
+    rounds = Webhook([1] * 100, lambda *_: 200).run(10).rounds
+    assert len(rounds[0]) == 3
+    assert rounds[-BACKLOG_MAX:] == [[number] for number in range(100 - BACKLOG_MAX, 100)]
+
+
+@pytest.mark.parametrize("status", [429, 503])
+@pytest.mark.parametrize("topics", [1, 3, 50, 200])
+@pytest.mark.parametrize("rate", [2, 10, 50])
+def test_a_burst_arrives_whole_at_a_rate_limit(rate, topics, status):
+    webhook = Webhook([n % topics for n in range(200)], rate_limit(status, rate)).run(300 / rate)
+    assert sorted(webhook.accepted) == list(range(200))
+    assert webhook.requests - 200 <= 8 * 200 / rate
+
+
+@pytest.mark.parametrize("retry_after_ms", [0, 30_000])
+@pytest.mark.parametrize("workers", [1, 4])
+def test_only_the_topic_that_gets_429_waits(workers, retry_after_ms):
+    def answer(message, _):
+        return 429 if message.entry.topic == b"0" else 200
+
+    webhook = Webhook([0] * 50 + [1] * 50, answer, workers, retry_after_ms)
+    assert len(webhook.run(1).accepted) == 50
+    assert (len(webhook.run(100).buffer), webhook.dropped) == (50, 0)
+
+
+@pytest.mark.parametrize(("status", "requests"), [(429, 2), (503, 1)])
+def test_retry_after_pauses_all_topics_unless_it_may_concern_one(status, requests):
+    assert Webhook(range(50), lambda *_: status, 1, 30_000).run(29).requests == requests
+
+
+@pytest.mark.parametrize("status", [404, 429, 500, 503])
+@pytest.mark.parametrize("topics", [1, 300])
+def test_an_outage_gets_about_one_request_a_second(topics, status):
+    webhook = Webhook([n % topics for n in range(600)], lambda *_: status).run(1)
+    before = webhook.requests
+    assert 45 <= webhook.run(50).requests - before <= 60
+
+
+@pytest.mark.parametrize("bad", [1, 2, SKIPPED_MAX])
+@pytest.mark.parametrize("status", [404, 503])
+def test_refused_messages_do_not_block_the_only_topic(status, bad):
+    webhook = Webhook([1] * 30, lambda one, _: status if one.number < bad else 200, 1).run(60)
+    assert (webhook.accepted, webhook.dropped) == (list(range(bad, 30)), bad)
+
+
+@pytest.mark.parametrize("workers", [1, 4])
+def test_random_failures_never_change_the_order_of_a_topic(seed, workers):
+    chance = random.Random(seed)  # noqa: S311 - no secret
+    topics = list(range(20)) * BACKLOG_MAX
+    chance.shuffle(topics)
+    statuses = [200, 200, 200, 400, 404, 429, 500, 503, 503]
+    webhook = Webhook(topics, lambda *_: chance.choice(statuses), workers).run(1000)
+    assert len(webhook.accepted) + webhook.dropped == len(topics)
+    for topic in set(topics):
+        accepted = [number for number in webhook.accepted if topics[number] == topic]
+        assert accepted == sorted(accepted)

@@ -1,0 +1,85 @@
+"""What `outbox backlog` and `health` say of a webhook that fails without pausing."""
+
+from broker_ext.admin.outbox import outbox_backlog
+from broker_ext.sinks.failing import AWAITS_RETRY, REJECTIONS_MIN
+from broker_ext.sinks.sink import Sink
+from tests.broker_ext.sinks.receiver import Answer, answering
+from tests.broker_ext.sinks.steps import done, publish, run_for, sink
+from tests.broker_ext.sinks.webhooks import hook
+from tests.support.mqtt import running
+from tests.support.waiting import until
+
+
+async def trouble(broker):
+    (row,) = await outbox_backlog(broker.core)
+    return row["trouble"]
+
+
+async def restart_with_a_retry(broker, **more):
+    await publish(broker, b"alarm", **more)
+    await until(lambda: sink(broker).metrics.retried)
+    assert await trouble(broker) == "HTTP 500"
+    await broker.restart()
+    await run_for(broker, 0)
+    assert await trouble(broker) == AWAITS_RETRY
+
+
+async def test_after_a_restart_a_webhook_fails_while_a_message_awaits_its_retry():
+    async with (
+        answering(Answer(500), Answer(500)) as receiver,
+        running(sinks=hook(receiver, retry=(10, 10))) as broker,
+    ):
+        await restart_with_a_retry(broker)
+        await run_for(broker, 14)
+        assert await trouble(broker) == "HTTP 500"
+        await run_for(broker, 14)
+        assert (sink(broker).metrics.done, await trouble(broker)) == (1, "")
+
+
+async def test_a_delivery_ends_the_report_of_an_old_retry():
+    async with answering(Answer(500)) as receiver, running(sinks=hook(receiver)) as broker:
+        await restart_with_a_retry(broker)
+        await publish(broker, b"other")
+        await done(broker, 1)
+        await run_for(broker, 1)
+        assert await trouble(broker) == ""
+
+
+async def test_expiry_ends_the_report_of_an_old_retry():
+    async with answering(Answer(500)) as receiver, running(sinks=hook(receiver)) as broker:
+        await restart_with_a_retry(broker, expires_ms=broker.clock.now_ms() + 60_000)
+        await run_for(broker, 70, step_s=70)
+        await run_for(broker, 1)
+        assert (sink(broker).metrics.expired, await trouble(broker)) == (1, "")
+
+
+async def test_rejections_in_a_row_are_reported_until_a_message_is_accepted():
+    async with answering() as receiver, running(sinks=hook(receiver)) as broker:
+        receiver.default = Answer(400)
+        await publish(broker, *[b"bad"] * (REJECTIONS_MIN - 1))
+        await until(lambda: sink(broker).metrics.dead == REJECTIONS_MIN - 1)
+        assert await trouble(broker) == ""
+        await publish(broker, b"bad")
+        await run_for(broker, 600, step_s=600)
+        assert await trouble(broker) == "every message is rejected (HTTP 400)"
+        receiver.default = Answer()
+        await publish(broker, b"good")
+        await done(broker, 1)
+        assert await trouble(broker) == ""
+
+
+async def test_a_send_may_end_before_the_sink_has_its_position(monkeypatch, caplog):
+    acquire = Sink._acquire
+
+    async def acquire_late(self):
+        self.dispatcher.wake()  # as a bridge sink does when it has connected
+        await until(lambda: self.metrics.done)
+        await acquire(self)
+
+    async with answering(Answer(404)) as receiver, running(sinks=hook(receiver)) as broker:
+        await publish(broker, b"alarm")
+        await until(lambda: sink(broker).metrics.released)
+        monkeypatch.setattr(Sink, "_acquire", acquire_late)
+        await broker.restart()
+        await done(broker, 1)
+    assert "Traceback" not in caplog.text
