@@ -265,12 +265,15 @@ def test_a_waiting_writer_precedes_the_next_transaction_of_the_current_writer(mo
         with file.transaction(writes=True):
             order.append(file)
 
-    with closing(JournalFile("j.db")) as looping, closing(JournalFile("j.db")) as waiting:
-        with ThreadPoolExecutor() as pool:
-            with looping.transaction(writes=True):
-                pool.submit(write, waiting)
-                wait_until(lambda: is_queued(waiting))
-            write(looping)
+    with (
+        closing(JournalFile("j.db")) as looping,
+        closing(JournalFile("j.db")) as waiting,
+        ThreadPoolExecutor() as pool,
+    ):
+        with looping.transaction(writes=True):
+            pool.submit(write, waiting)
+            wait_until(lambda: is_queued(waiting))
+        write(looping)
     assert order == [waiting, looping]
 
 
