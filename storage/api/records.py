@@ -264,7 +264,7 @@ class Consumer:
     version: MQTT protocol level of the last CONNECT (3, 4, 5).
     login: the unverified user name in the last CONNECT of an anonymous client.
     notice: what CONNACK has to report to the client.
-    dropped: set only in a consumer of the kind DROPPED, which holds the backlog's position.
+    dropped: set only in a consumer of the kind DROPPED, and in a bridge's parked outbound record.
     asked_expiry_s: the interval that an MQTT 5 client asked for, if it was granted less. Else 0.
     expiry_from_ms: ``expiry_s`` does not count before this time (``storage.api.expiry``).
     """

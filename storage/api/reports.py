@@ -31,6 +31,12 @@ REPORTING: Final = b"\x00reporting"
 subscriptions select the messages that get receipts."""
 BRIDGE: Final = ConsumerKind.BRIDGE.value
 """The client id of a bridge's session begins with this. It gets receipts as a client does."""
+PARKED_OUT: Final = b"~parked-out"
+PARKED_IN: Final = b"~parked-in"
+"""What follows a bridge's session id in the names of the records with its parked messages.
+
+The outbound record has a last offset like a dropped backlog, but gets receipts like the bridge.
+"""
 
 DROPPED_PREFIX: Final = ConsumerKind.DROPPED.value
 DROPPED_INCARNATION: Final = b"dropped backlog "

@@ -298,6 +298,8 @@ class BacklogCounter:
         self.record = record
         self._count_cache = CountCache() if count_cache is None else count_cache
         self._now_ms = now_ms
+        if record.dropped is not None:
+            head = min(head, record.dropped.last_offset(head))
         self._through = head if through is None else min(through, head)
         self._subs: Filters[Subscription] = Filters()
         for sub in at_cursor(subs, progress.cursor):

@@ -27,6 +27,7 @@ from storage.api import (
 )
 from storage.api.reports import (
     DROPPED_INCARNATION,
+    DROPPED_PREFIX,
     REPORTING,
     UNSUBSCRIBED,
     MessagesDeleted,
@@ -75,7 +76,7 @@ def consumer_deleted(
         return
     name = name_of(record, subs)
     is_notice = record.notice.is_reset and not (subs or progress.claims)
-    if not name or is_notice or record.dropped:
+    if not name or is_notice or record.client_id.startswith(DROPPED_PREFIX):
         return
     why = why or Cause("expired", 0, "session-expired", writer.counters.seen_ms)
     if is_client_or_handler(record.client_id):

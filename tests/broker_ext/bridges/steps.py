@@ -31,6 +31,10 @@ def options(port, *topics, **more):
     } | more
 
 
+def patterns(*filters, **more):
+    return [{"pattern": one, "qos": 1} | more for one in filters]
+
+
 def bridged(port, *topics, **more):
     return bridges_settings({"up": options(port, *topics, **more)})
 
@@ -84,6 +88,11 @@ async def _round_trip(connection):
     connection.ping(lambda: answers.append(True))
     await until(lambda: answers or connection.ended)
     return not connection.ended
+
+
+async def backlog(edge, session=SESSION):
+    await edge.core.committer.drain()
+    return (await edge.store.backlog(session, edge.clock.now_ms())).messages
 
 
 async def dead_letters(edge):

@@ -1,6 +1,5 @@
 """A bridge keeps its backlog when the operator edits a pattern, or renames the bridge."""
 
-import re
 from unittest.mock import AsyncMock
 
 import pytest
@@ -9,11 +8,13 @@ from broker_ext.config.bridges import BRIDGE_PREFIX, bridges_settings
 from broker_ext.config.filters import filter_rules
 from broker_ext.history.followers import UNUSED_S
 from broker_ext.wire import Pingreq, Pingresp, Puback, Pubcomp, Publish, Pubrec, Pubrel, Unsubscribe
+from storage.api.reports import PARKED_OUT
 from storage.topics.filters import matches
 from tests.broker_ext.bridges.steps import (
     IN,
     OUT,
     SESSION,
+    backlog,
     bridge,
     bridged,
     connected,
@@ -24,6 +25,7 @@ from tests.broker_ext.bridges.steps import (
     in_time,
     losses,
     options,
+    patterns,
     publish,
 )
 from tests.support.mqtt import running
@@ -36,17 +38,8 @@ TOPICS = (b"up/a/1", b"up/a/2", b"up/b/1")
 RENAMED = BRIDGE_PREFIX + b"cloud"
 
 
-def patterns(*filters, **more):
-    return [{"pattern": one, "qos": 1} | more for one in filters]
-
-
 def renamed(remote, *topics, **more):
     return bridges_settings({"cloud": options(remote.port, *topics, **more)})
-
-
-async def backlog(edge, session=SESSION):
-    await edge.core.committer.drain()
-    return (await edge.store.backlog(session, edge.clock.now_ms())).messages
 
 
 # ---------------------------------------------------------------------------------- patterns
@@ -66,7 +59,7 @@ async def backlog(edge, session=SESSION):
     ],
 )
 async def test_an_edited_pattern_keeps_the_backlog_that_both_patterns_match(
-    broker, remote, disk, old, new, kept, restarts, caplog
+    broker, remote, disk, old, new, kept, restarts
 ):
     async with gateway(remote, *patterns(old), backend=disk) as edge:  # it never answers
         await edge.offline_session(b"archive", b"#")
@@ -79,8 +72,8 @@ async def test_an_edited_pattern_keeps_the_backlog_that_both_patterns_match(
         there = await broker.subscriber(b"b", b"#")
         await edge.restart(bridges=bridged(broker.port, *patterns(*new, "end")))
         assert await there.payloads(2 * len(kept) + 1) == [*kept, *kept, b"end"]
-        dropped = 2 * (sum(matches(old.encode(), topic) for topic in TOPICS) - len(kept))
-        assert re.findall(r"drops (\w+) queued", caplog.text) == ([str(dropped)] if dropped else [])
+        parked = 2 * (sum(matches(old.encode(), topic) for topic in TOPICS) - len(kept))
+        assert await backlog(edge, SESSION + PARKED_OUT) == parked
         assert await losses(edge) == await dead_letters(edge) == []
 
 
@@ -150,10 +143,10 @@ async def test_a_renamed_bridge_keeps_its_backlog(broker, remote, disk, more):
 
 
 async def test_a_bridge_may_be_renamed_and_edited_at_once(remote):
-    async with gateway(remote, *patterns("up/#")) as edge:
+    async with gateway(remote, *patterns("up/#"), client_id="edge") as edge:
         for topic in TOPICS:
             await publish(edge, topic, b"x")
-        await edge.restart(bridges=renamed(remote, *patterns("up/+/1")))
+        await edge.restart(bridges=renamed(remote, *patterns("up/+/1"), client_id="edge"))
         assert await backlog(edge, RENAMED) == 2
 
 
@@ -181,6 +174,67 @@ async def test_two_bridges_to_one_address_are_told_apart_by_their_client_ids(rem
             await publish(edge, topic, b"x")
         await edge.restart(bridges=both("c", "d"))
         assert [await backlog(edge, BRIDGE_PREFIX + name) for name in (b"c", b"d")] == [2, 3]
+
+
+@pytest.mark.parametrize("client_id", ["", "edge"])
+async def test_another_user_does_not_get_the_backlog(remote, client_id):
+    async with gateway(remote, client_id=client_id, username="a") as edge:
+        await publish(edge, b"out/a", b"x")
+        await edge.restart(bridges=renamed(remote, client_id=client_id, username="b"))
+        assert (await backlog(edge), await backlog(edge, RENAMED)) == (1, 0)
+
+
+@pytest.mark.parametrize("other", [{"pattern": "log/#"}, {"remote_prefix": "b/"}], ids=str)
+async def test_another_bridge_to_the_same_hub_leaves_the_backlog_alone(broker, remote, other):
+    async with gateway(remote) as edge:
+        await publish(edge, b"out/a", b"x")
+        await edge.restart(bridges=renamed(remote, OUT | other))
+        assert (await backlog(edge), await backlog(edge, RENAMED)) == (1, 0)
+        there = await broker.subscriber(b"b", b"#")
+        await edge.restart(bridges=bridged(broker.port))
+        assert await there.payloads(1) == [b"x"]
+
+
+async def test_a_rename_keeps_the_default_client_id_and_what_the_hub_has_queued(broker, disk):
+    async with gateway(broker, IN, backend=disk) as edge:
+        await connected(edge)
+        client_id = bridge(edge).client_id
+        await edge.offline_session(b"valve", b"in/#")
+        await edge.stop()
+        await publish(broker, b"in/a", b"queued")
+        await edge.start(bridges=renamed(broker, IN))
+        assert await (await edge.connect(b"valve")).payloads(1) == [b"queued"]
+        for _ in range(2):  # a new bridge with the former name needs another id
+            await edge.restart(bridges=renamed(broker, IN) + bridged(broker.port, OUT))
+            ids = [one.client_id for one in edge.core.bridges.bridges]
+            assert ids == [client_id, client_id.replace(b"-up-", b"-up-2-")]
+
+
+@pytest.mark.parametrize("ids", [("", "", ""), ("x", "y", "z")], ids=["default", "written"])
+@pytest.mark.parametrize("names", ["bac", "bca", "dac"], ids=["swap", "ring", "chain"])
+async def test_bridges_that_exchange_their_names_keep_their_backlogs(
+    broker, remote, disk, ids, names
+):
+    def named(names, to):
+        bridges = zip(names, ids, ("1/#", "2/#", "3/#"), strict=True)
+        return bridges_settings(
+            {
+                name: options(to.port, *patterns(pattern), client_id=client_id)
+                for name, client_id, pattern in bridges
+            }
+        )
+
+    async with running(disk, bridges=named("abc", remote)) as edge:
+        client_ids = [one.client_id for one in edge.core.bridges.bridges]
+        for topic in (b"1/t", b"2/t", b"2/t", b"3/t", b"3/t", b"3/t"):
+            await publish(edge, topic, topic[:1])
+        await edge.restart(bridges=named(names, remote))
+        assert [await backlog(edge, BRIDGE_PREFIX + one.encode()) for one in names] == [1, 2, 3]
+        assert [one.client_id for one in edge.core.bridges.bridges] == client_ids
+        there = await broker.subscriber(b"b", b"#")
+        await edge.restart(bridges=named(names, broker))
+        assert b"".join(sorted(await there.payloads(6))) == b"122333"
+        assert await losses(edge) == []
 
 
 @pytest.mark.promise("P5")

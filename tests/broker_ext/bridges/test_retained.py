@@ -727,7 +727,7 @@ async def test_bridge_state_has_no_topic_in_its_keys_and_expires_with_the_sessio
         await publish(edge, b"out/secret", b"x", retain=True)
         await edge.restart(bridges=())
         await edge.restart()
-        assert sum(key.startswith(STATE_PREFIX) for key in edge.core.opened.states) == 4
+        assert sum(key.startswith(STATE_PREFIX) for key in edge.core.opened.states) == 5
         assert b"secret" not in b"".join(edge.core.opened.states)
         edge.clock.advance(ms=1000 * (UNUSED_S + 1))
         await edge.core._expire()

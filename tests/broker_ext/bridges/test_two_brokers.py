@@ -13,6 +13,7 @@ from tests.broker_ext.bridges.steps import (
     connected,
     events,
     gateway,
+    in_time,
     losses,
     publish,
 )
@@ -169,6 +170,7 @@ async def test_removed_patterns_are_unsubscribed_on_both_brokers(hub):
         other = {"pattern": "other", "direction": "both"}
         await edge.restart(bridges=bridged(hub.port, other, client_id="edge"))
         await connected(edge)
+        await in_time(edge, lambda: not bridge(edge).session.outdated, hub)
         assert [one.filter for one in (await hub.snapshot(b"edge")).subscriptions] == [b"other"]
         await until(lambda: len(bridge(edge).link.session.subscriber.subscriptions) == 2)
         stored = (await edge.snapshot(SESSION)).subscriptions

@@ -35,3 +35,25 @@ async def test_the_next_owner_resumes_the_remote_session(trio, remote, next_name
     assert second.hello.client_id == first.hello.client_id
     assert await second.next(Publish) == sent._replace(flags=sent.flags | 8)
     assert (await b.ask("losses"))["recent"] == []
+
+
+async def test_what_one_owner_has_parked_returns_at_the_next(trio, remote):
+    for host, pattern in zip(trio, ("out/#", "typo/#", "out/#"), strict=True):
+        with host.config() as (_, ours):
+            ours["bridges"] = {
+                "up": options(remote.port, {"pattern": pattern}, connect_timeout=120)
+            }
+    a, b, c = trio
+    await start(a)
+    await start(b)
+    await remote.dialled()
+    with closing(await Wire.open(a, "")) as wire:
+        await wire.publish("out/a", b"parked")
+    await a.stop(SIGKILL)
+    await b.owns()
+    await remote.accept()
+    await start(c)
+    await b.stop(SIGKILL)
+    await c.owns()
+    assert (await (await remote.accept(present=True)).next(Publish)).payload == b"parked"
+    assert (await c.ask("losses"))["recent"] == []

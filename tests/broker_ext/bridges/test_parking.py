@@ -1,0 +1,387 @@
+"""Messages that no pattern matches after an edit are parked, and return when a pattern matches."""
+
+import json
+import os
+import shutil
+from random import Random
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from broker_ext.admin.trace import trace
+from broker_ext.bridges.syncing import BACKLOG_S
+from broker_ext.config.bridges import BRIDGE_PREFIX, bridges_settings
+from broker_ext.history.followers import UNUSED_S
+from broker_ext.history.parked import parked_filters
+from broker_ext.metrics.counters import DropReason
+from broker_ext.wire import (
+    Pingreq,
+    Pingresp,
+    Puback,
+    Pubcomp,
+    Publish,
+    Pubrel,
+    Suback,
+    Subscribe,
+    Unsubscribe,
+)
+from storage.api.reports import PARKED_IN, PARKED_OUT
+from storage.topics.filters import matches
+from tests.broker_ext.bridges.steps import (
+    SESSION,
+    backlog,
+    bridge,
+    bridged,
+    connected,
+    dead_letters,
+    gateway,
+    in_time,
+    losses,
+    options,
+    patterns,
+    publish,
+)
+from tests.support.clock import pass_time
+from tests.support.mqtt import running
+from tests.support.retention import run_retention
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.thorough
+
+OUTBOUND, INBOUND = SESSION + PARKED_OUT, SESSION + PARKED_IN
+
+
+def numbered(count, start=0):
+    return [b"%d" % number for number in range(start, start + count)]
+
+
+def inbound(*filters, qos=1):
+    return patterns(*filters, direction="in", qos=qos)
+
+
+async def compact(edge):
+    for _ in range(3):
+        edge.clock.advance(ms=100_000)
+        await run_retention(edge.core)
+
+
+async def drained(edge):
+    async def is_empty():
+        return not await backlog(edge)
+
+    await connected(edge)
+    await until(is_empty)
+
+
+def expect_deletions(edge):
+    """A filter state notes even the deleted messages that a mark leaves out."""
+    edge.assert_no_false_loss = AsyncMock()
+
+
+@pytest.fixture
+def usage(monkeypatch):
+    told = SimpleNamespace(total=240 << 20, free=240 << 20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: told)
+    return told
+
+
+# ---------------------------------------------------------------------------------- outbound
+
+
+@pytest.mark.main_path
+async def test_a_corrected_pattern_sends_the_parked_backlog_first(broker, remote, disk, caplog):
+    async with gateway(remote, *patterns("meter/#"), backend=disk) as edge:
+        await publish(edge, b"meter/1", *numbered(300))
+        there = await broker.subscriber(b"b", b"#")
+        await edge.restart(bridges=bridged(broker.port, *patterns("metre/#")))
+        await connected(edge)
+        await publish(edge, b"meter/1", b"not queued")
+        await compact(edge)
+        assert (await backlog(edge), await backlog(edge, OUTBOUND)) == (0, 300)
+        assert parked_filters(await edge.snapshot(OUTBOUND)) == ["meter/#"]
+        assert "parks 300 outbound message(s) of ['meter/#']" in caplog.text
+
+        await edge.restart(bridges=bridged(broker.port, *patterns("meter/#")))
+        await publish(edge, b"meter/1", b"new")
+        assert await there.payloads(301) == [*numbered(300), b"new"]
+        assert await edge.snapshot(OUTBOUND) is None
+        assert await losses(edge) == await dead_letters(edge) == []
+
+
+async def test_any_series_of_edits_loses_and_repeats_nothing(broker, remote, disk, seed):
+    """An archive keeps every message in the history, so a wrong position would show."""
+    chance = Random(seed)  # noqa: S311 - a seeded test
+    topics = [b"a/1", b"a/2", b"b/1", b"b/2"]
+    filters = ["#", "a/#", "a/+", "+/1", "a/1", "b/2", "b/#", "typo"]
+    await broker.offline_session(b"reader", b"#")
+    async with gateway(remote, *patterns("typo"), backend=disk) as edge:
+        await edge.offline_session(b"archive", b"#")
+        queued, number = set(), 0
+        for _ in range(12):
+            chosen, is_online = chance.sample(filters, chance.choice([1, 2])), chance.random() < 0.4
+            port = broker.port if is_online else remote.port
+            await edge.restart(bridges=bridged(port, *patterns(*chosen)))
+            for topic in chance.sample(topics, 3):
+                number += 1
+                await publish(edge, topic, b"%d" % number)
+                if any(matches(one.encode(), topic) for one in chosen):
+                    queued.add(b"%d" % number)
+            if is_online:
+                await drained(edge)
+        await edge.restart(bridges=bridged(broker.port, *patterns("#")))
+        await drained(edge)
+        sent = await broker.history()
+        assert queued <= set(sent)
+        assert len(sent) == len(set(sent))
+        assert await edge.snapshot(OUTBOUND) is None
+        assert await losses(edge) == []
+
+
+async def test_a_narrowed_pattern_lets_the_history_shrink(broker, remote, disk):
+    async with gateway(remote, *patterns("up/#"), backend=disk) as edge:
+        await publish(edge, b"up/a", b"parked")
+        await edge.restart(bridges=bridged(broker.port, *patterns("up/b")))
+        await publish(edge, b"up/a", b"not stored")
+        await publish(edge, b"up/b", *numbered(50))
+        await drained(edge)
+        await compact(edge)
+        assert await edge.history() == [b"parked"]
+        there = await broker.subscriber(b"b", b"#")
+        await edge.restart(bridges=bridged(broker.port, *patterns("up/#")))
+        await publish(edge, b"up/b", b"end")
+        assert await there.payloads(2) == [b"parked", b"end"]
+        assert await losses(edge) == []
+        expect_deletions(edge)
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+async def test_messages_in_flight_are_parked_too(broker, remote, disk, qos):
+    async with gateway(remote, *patterns("up/#", qos=2), backend=disk, inflight=2) as edge:
+        end = await remote.accept()
+        await publish(edge, b"up/a", *numbered(5), qos=qos)
+        in_flight = [(await end.next(Publish)).packet_id for _ in range(2)]
+        await edge.restart(bridges=bridged(remote.port, *patterns("pu/#")))
+        end = await remote.accept(present=True)
+        if qos == 2:
+            assert [(await end.next(Pubrel)).packet_id for _ in range(2)] == in_flight
+        await drained(edge)
+        await compact(edge)
+        assert await backlog(edge, OUTBOUND) == 5
+        there = await broker.subscriber(b"b", b"#")
+        await edge.restart(bridges=bridged(broker.port, *patterns("up/#")))
+        assert await there.payloads(5) == numbered(5)
+        assert await dead_letters(edge) == []
+
+
+@pytest.mark.promise("P5")
+async def test_a_slip_without_a_connection_leaves_the_exchanges_as_they_are(remote, disk):
+    async with gateway(remote, *patterns("up/#", qos=2), backend=disk) as edge:
+        end = await remote.accept()
+        await publish(edge, b"up/a", b"in flight", qos=2)
+        sent = await end.next(Publish)
+        await edge.restart(bridges=bridged(remote.port, *patterns("pu/#")))
+        await remote.dialled()
+        await edge.restart(bridges=bridged(remote.port, *patterns("up/#", qos=2)))
+        end = await remote.accept(present=True)
+        await publish(edge, b"up/a", b"next", qos=2)
+        assert await end.next(Publish) == sent._replace(flags=sent.flags | 8)
+        assert (await end.next(Publish)).payload == b"next"
+
+
+async def test_a_parked_value_does_not_undo_a_later_deletion(broker, remote):
+    async with gateway(remote, *patterns("up/#")) as edge:
+        await publish(edge, b"up/a", b"old", retain=True)
+        await edge.restart(bridges=bridged(remote.port, *patterns("pu/#")))
+        await publish(edge, b"up/a", b"", retain=True)
+        there = await broker.subscriber(b"b", b"#")
+        await edge.restart(bridges=bridged(broker.port, *patterns("up/#")))
+        assert await there.payloads(1) == [b"old"]
+        assert broker.core.retained.get(b"up/a") is None
+
+
+async def test_parked_messages_follow_a_rename(broker, remote, disk):
+    def cloud(to, pattern):
+        return bridges_settings({"cloud": options(to.port, *patterns(pattern), client_id="edge")})
+
+    async with gateway(remote, *patterns("up/#"), backend=disk, client_id="edge") as edge:
+        await publish(edge, b"up/a", b"parked")
+        await edge.restart(bridges=bridged(remote.port, *patterns("pu/#"), client_id="edge"))
+        await edge.restart(bridges=cloud(remote, "pu/#"))
+        await compact(edge)
+        assert await backlog(edge, BRIDGE_PREFIX + b"cloud" + PARKED_OUT) == 1
+        there = await broker.subscriber(b"b", b"#")
+        await edge.restart(bridges=cloud(broker, "up/#"))
+        assert await there.payloads(1) == [b"parked"]
+
+
+async def test_after_a_week_parked_messages_are_a_loss_with_receipts(remote, disk):
+    settings = {"receipts": ("up/#",)}
+    async with running(disk, bridges=bridged(remote.port, *patterns("up/#")), **settings) as edge:
+        await edge.offline_session(b"archive", b"up/#")
+        await publish(edge, b"up/a", b"parked")
+        await publish(edge, b"up/b", b"kept")
+        for _ in range(2):
+            await edge.restart(bridges=bridged(remote.port, *patterns("up/b")), **settings)
+            await publish(edge, b"up/a", b"for the archive")
+            edge.clock.advance(ms=UNUSED_S * 500 + 1)
+        backend = await edge.subscriber(b"backend", b"$events/#")
+        await edge.core._expire()
+        (lost,) = await edge.store.losses()
+        assert (lost.client_id, lost.messages) == (OUTBOUND, 1)
+        receipt = json.loads((await backend.next(Publish)).payload)
+        assert (receipt["client_id"], receipt["topic"]) == ("$bridge/up", "up/a")
+        assert edge.core.router.audience(b"up/a").log, "the archive still subscribes"
+
+
+@pytest.mark.parametrize("pruned", ["reset", "skip"])
+async def test_parked_messages_give_way_first_at_a_limit(remote, disk, pruned):
+    limits = {"max_messages": 100, "on_history_pruned": pruned}
+    async with running(disk, bridges=bridged(remote.port, *patterns("up/#")), **limits) as edge:
+        edge.may_lose = True
+        await edge.offline_session(b"panel", b"alarm")
+        await publish(edge, b"alarm", *numbered(70))
+        await publish(edge, b"up/a", *numbered(25))
+        await edge.restart(bridges=bridged(remote.port, *patterns("up/b")), **limits)
+        await publish(edge, b"up/b", *numbered(10))
+        await run_retention(edge.core)
+        assert (await backlog(edge, b"panel"), await backlog(edge)) == (70, 10)
+        assert 0 < await backlog(edge, OUTBOUND) <= 20
+        assert set(await losses(edge)) == {(OUTBOUND, 410, "max_messages")}
+
+
+@pytest.mark.parametrize(("size", "left"), [(10, 8), (1 << 20, 0)])
+async def test_a_nearly_full_disk_costs_parked_messages_if_that_helps(
+    remote, disk, usage, size, left
+):
+    async with gateway(remote, *patterns("up/#"), backend=disk) as edge:
+        await publish(edge, b"up/a", *8 * [os.urandom(size)])
+        await edge.restart(bridges=bridged(remote.port, *patterns("up/b")))
+        await publish(edge, b"up/b", b"wanted")
+        while not edge.core.committer.is_nearly_full:
+            usage.free -= 4 << 20
+            await edge.core._expire()
+        await run_retention(edge.core)
+        assert (await backlog(edge, OUTBOUND), await backlog(edge)) == (left, 1)
+        assert await losses(edge) == ([] if left else [(OUTBOUND, 410, "disk-full")])
+
+
+async def test_trace_shows_a_parked_message_and_no_other(remote, disk):
+    async def outcomes(topic):
+        rows = (await trace(edge.core, topic=topic))["subscribers"]
+        return [(row["outcome"], "parked" in row["why"]) for row in rows]
+
+    async with gateway(remote, *patterns("up/#"), backend=disk) as edge:
+        await publish(edge, b"up/a", b"parked")
+        await publish(edge, b"up/b", b"kept")
+        await edge.restart(bridges=bridged(remote.port, *patterns("up/b", "up/c")))
+        await publish(edge, b"up/c", b"later")
+        assert await outcomes("up/a") == [("waits", True)]
+        assert await outcomes("up/b") == await outcomes("up/c") == [("waits", False)]
+
+
+# ----------------------------------------------------------------------------------- inbound
+
+
+@pytest.mark.parametrize("version", [pytest.param(5, marks=pytest.mark.main_path), 4])
+@pytest.mark.parametrize(
+    "slip", [inbound("cmds/#"), inbound("cmd/3"), patterns("cmd/#")], ids=["typo", "narrow", "out"]
+)
+async def test_what_the_hub_has_queued_is_parked_and_delivered_once(broker, disk, slip, version):
+    async def restart(*topics):
+        await edge.restart(bridges=bridged(broker.port, *topics, version=version))
+        await connected(edge)
+
+    async with gateway(broker, *inbound("cmd/#", qos=2), backend=disk, version=version) as edge:
+        await connected(edge)
+        await edge.offline_session(b"valve", b"cmd/#")
+        await edge.stop()
+        await publish(broker, b"cmd/1", *numbered(150), qos=2)
+        await publish(broker, b"cmd/2", *numbered(150, 150))
+        await edge.start(bridges=bridged(broker.port, *slip, version=version))
+        await until(lambda: bridge(edge).metrics.unmatched == 300)
+        await in_time(edge, lambda: not bridge(edge).session.outdated, broker)
+        await publish(broker, b"cmd/1", b"not queued")
+        assert (await backlog(edge, INBOUND), await backlog(edge, b"valve")) == (300, 0)
+        assert not getattr(edge.core.metrics, DropReason.PUBLISH_DENIED)
+        (row,) = (await trace(edge.core, topic="cmd/1"))["subscribers"]
+        assert row["outcome"] == "waits"
+        assert "parked" in row["why"]
+
+        await restart(*inbound("cmd/2"))
+        assert (await backlog(edge, INBOUND), await backlog(edge, b"valve")) == (150, 150)
+        for _ in range(2):
+            await restart(*inbound("cmd/#"))
+        assert (await backlog(edge, INBOUND), await backlog(edge, b"valve")) == (0, 300)
+        got = await (await edge.connect(b"valve")).payloads(300)
+        assert got == numbered(150, 150) + numbered(150)
+
+
+@pytest.mark.parametrize(("version", "new"), [(5, "cmds/#"), (4, "cmds/#"), (4, "cmd/2")])
+async def test_an_inbound_backlog_may_take_any_time(broker, version, new, monkeypatch):
+    """Time runs so fast that the backlog outlasts several timeouts."""
+    payloads = numbered(3000)
+    monkeypatch.setattr("broker_ext.bridges.syncing.BACKLOG_S", 5.0)
+    more = {"version": version, "keep_alive": 3600, "ack_timeout": 3600}
+    async with gateway(broker, *inbound("cmd/#"), **more) as edge:
+        await connected(edge)
+        await edge.stop()
+        await publish(broker, b"cmd/1", *payloads)
+        await edge.start(bridges=bridged(broker.port, *inbound(new), **more))
+        await connected(edge)
+        metrics, seconds = bridge(edge).metrics, 0
+        while seconds < len(payloads) // 100 - 2:
+            await until(lambda: metrics.unmatched >= 100 * (seconds + 1))  # noqa: B023
+            pass_time(edge, 1)
+            seconds += 1
+        await in_time(edge, lambda: not bridge(edge).session.outdated, broker)
+        assert await backlog(edge, INBOUND) == len(payloads)
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("new", ["cmds/#", "cmd/2"])
+async def test_a_busy_link_lowers_an_outdated_filter_to_qos_0_before_it_unsubscribes(remote, new):
+    async def second(qos):
+        """Deliver a burst, and one message ahead of each PINGRESP. Return the requests."""
+        message = Publish(qos << 1, b"cmd/1", 1 if qos else 0, b"x")
+        before, requests = bridge(edge).link.receiver.messages, []
+        end.send(*30 * [message])
+        await until(lambda: bridge(edge).link.receiver.messages >= before + 30)
+        pass_time(edge, 1)
+        end.send(Pubrel(9))  # its answer ends this second
+        while type(packet := await end.any()) is not Pubcomp:
+            if type(packet) is Pingreq:
+                end.send(message, Pingresp())
+            elif type(packet) is Subscribe:
+                end.send(Suback(packet.packet_id, bytes(len(packet.filters))))
+                requests += [(one.filter, one.qos) for one in packet.filters]
+            elif type(packet) is not Puback:
+                requests.append(packet)
+        return requests
+
+    more = {"version": 4, "keep_alive": 3600, "retained_sync": "new_session"}
+    async with gateway(remote, *inbound("cmd/#"), **more) as edge:
+        await remote.accept(subscribes=True)
+        await connected(edge)
+        await edge.restart(bridges=bridged(remote.port, *inbound(new), **more))
+        end = await remote.accept(present=True, subscribes=True)
+        await connected(edge)
+        requests = [one for _ in range(int(3 * BACKLOG_S)) for one in await second(1)]
+        assert requests == [(b"cmd/#", 0)]
+        parked = await backlog(edge, INBOUND)
+        requests = [one for _ in range(6) for one in await second(0)]
+        assert [(type(one), one.filters) for one in requests] == [(Unsubscribe, (b"cmd/#",))]
+        assert await backlog(edge, INBOUND) <= parked + 1
+
+
+async def test_on_a_nearly_full_disk_unmatched_messages_stay_at_the_hub(remote, disk, usage):
+    async with gateway(remote, *inbound("cmd/#"), backend=disk) as edge:
+        await remote.accept(subscribes=True)
+        await connected(edge)
+        await edge.restart(bridges=bridged(remote.port, *inbound("cmds/#")))
+        end = await remote.accept(present=True, subscribes=True)
+        usage.free = 0
+        await edge.core._expire()
+        end.publish(b"cmd/1", b"x", packet_id=1)
+        await until(lambda: "nearly full" in bridge(edge).trouble)
+        assert bridge(edge).metrics.unmatched == 0
