@@ -367,6 +367,30 @@ async def test_a_404_for_all_topics_of_one_client_is_a_denial(deployment):
     assert await deployment.ask(b"d", hooks=deployment) is False
 
 
+@pytest.mark.parametrize(("denied", "extra"), [({"x"}, 2), ({"x", "a", "b"}, 4), ({*"xabdef"}, 7)])
+async def test_the_requests_that_a_denial_with_404_costs(deployment, denied, extra):
+    clients = {allowed: SessionView() for allowed in ("ab", "cd", "ef")}
+    for allowed, client in clients.items():
+        client.client_id = allowed
+        for topic in allowed:
+            await deployment.outages.ask(client, topic, Action.PUBLISH)
+    deployment.fail(lambda question: question.topic in denied, 404)
+    before = len(deployment.server.questions)
+    reply = await deployment.outages.ask(clients["ab"], "x", Action.PUBLISH)
+    assert (reply.answer, reply.is_undecided) == (False, False)
+    assert len(deployment.server.questions) == before + 1 + extra
+
+
+async def test_a_lost_route_is_probed_once_a_second_however_many_requests_fail(deployment):
+    await deployment.ask(b"allowed")
+    deployment.fail(status=404)
+    for probes in (1, 2):
+        assert await asyncio.gather(*map(deployment.ask, topics(b"a", 5))) == [None] * 5
+        assert await deployment.ask(b"b") is None
+        assert deployment.questions_about(b"allowed") == 1 + probes
+        deployment.broker.clock.advance(ms=1000)
+
+
 async def test_the_last_404_of_a_deploy_is_no_denial(deployment):
     await deployment.ask(b"a")
     statuses = iter([404])
