@@ -103,14 +103,16 @@ def serving(port, arguments=SERVE):
     log = Path("broker.log")
     with log.open("wb") as out:
         broker = subprocess.Popen(arguments, stdin=subprocess.DEVNULL, stdout=out, stderr=out)
+    pid = None  # until the broker listens, the lock file may name an earlier process
     try:
         while not is_listening(port):
             assert broker.poll() is None
             time.sleep(0.1)
+        pid = int((DATA / "lock").read_bytes())
         yield broker
     finally:
         if broker.poll() is None:  # on Windows, os.kill with SIGTERM is TerminateProcess
-            os.kill(int((DATA / "lock").read_bytes()), getattr(signal, "SIGKILL", signal.SIGTERM))
+            os.kill(pid or broker.pid, getattr(signal, "SIGKILL", signal.SIGTERM))
         broker.wait(WAIT_S)
         logged = log.read_text(encoding="utf-8", errors="replace")
         print(logged)

@@ -354,6 +354,8 @@ class Broker:
 
     def kill(self) -> None:
         """Kill the broker's whole process group."""
+        if self._process.returncode == -signal.SIGKILL:
+            return  # the group is gone, and its id may belong to another group by now
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait(STOP_S)

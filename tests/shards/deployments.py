@@ -47,7 +47,7 @@ class Deployment:
         return ""
 
     def children(self, host):
-        return processes.descendants(host.processes["node"].pid)
+        return processes.descendants(running_pid(host, "node"))
 
     def end(self):
         """Kill everything, so that nothing writes while the files are removed."""
@@ -246,14 +246,14 @@ class ThreeHosts(Deployment):
     @asynccontextmanager
     async def nats_paused(self):
         host = self.chance.choice(self.hosts)
-        with paused([host.processes["nats"].pid]):
+        with paused([running_pid(host, "nats")]):
             yield host.name
 
     @asynccontextmanager
     async def nats_cannot_write(self):
         """Make one NATS server's writes fail. The cluster must keep acknowledging messages."""
         host = self.chance.choice(self.hosts)
-        resource.prlimit(host.processes["nats"].pid, resource.RLIMIT_FSIZE, (0, 0))
+        resource.prlimit(running_pid(host, "nats"), resource.RLIMIT_FSIZE, (0, 0))
         yield host.name
         acknowledged = self.traffic.acknowledged_by_shard
         before = acknowledged()
@@ -266,7 +266,7 @@ class ThreeHosts(Deployment):
     @asynccontextmanager
     async def host_killed(self):
         host = self.chance.choice(self.hosts)
-        await kill([*(one.pid for one in host.processes.values()), *self.children(host)])
+        await kill([*(running_pid(host, what) for what in host.processes), *self.children(host)])
         for what in host.processes:
             await host.exit_code(what)
         yield host.name
@@ -286,6 +286,13 @@ class ThreeHosts(Deployment):
         network.cut(one, other)
         yield f"{one.name} and {other.name}"
         network.join(one, other)
+
+
+def running_pid(host, what):
+    """The pid of a process that has ended may belong to another process by now."""
+    process = host.processes[what]
+    assert process.poll() is None, f"{what} of {host.name} has ended"
+    return process.pid
 
 
 async def command(host, *arguments):

@@ -84,7 +84,8 @@ class Program:
         self._process.start()
         for end in ends:
             end.close()
-        self.pid = self._process.pid or 0
+        assert self._process.pid is not None
+        self.pid = self._process.pid
 
     def poll(self) -> int | None:
         """The exit code, once there is one."""
@@ -257,6 +258,8 @@ class ProcessGroup:
         )
 
     def close(self):
+        if self.process.stdout.closed:
+            return  # the group is gone, and its id may belong to another group by now
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.communicate()  # until no child has the pipe any more

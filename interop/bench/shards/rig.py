@@ -99,7 +99,10 @@ def running(kind: Kind, shards: int, *, is_direct: bool = True) -> Iterator[Rig]
                 broker.wait(broker.port + 1 + shard, fleet.id_on(shard, "probe"))
             locks = [shard_directory(broker.data, shard) / "lock" for shard in range(shards)]
             pids = [int(lock.read_text()) for lock in locks]
-            helpers = {broker.pid, *_children(broker.pid)}.difference(pids)
+            children = _children(broker.pid)
+            if not set(pids) <= set(children):  # the benchmarks signal these processes
+                raise Lost(f"the lock files name {pids}, which the broker has not started")
+            helpers = {broker.pid, *children}.difference(pids)
             yield Rig(fleet, pids, sorted(helpers))
     if fleet.duplicates:
         raise Lost(f"{shards} shards: {fleet.duplicates} messages arrived twice")

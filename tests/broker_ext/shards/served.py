@@ -86,15 +86,25 @@ class Served:
         return self.line.partition("; page ")[2]
 
     def pid(self, child: int | str) -> int:
-        """Return the latest pid of a shard or of NATS, or 0 if it has never served."""
+        """Return the latest pid of a shard or of NATS. Raises LookupError before it has served."""
+        if not (pids := self._pids(child)):
+            raise LookupError(f"the log names no process for {child!r}:\n{self.log}")
+        return pids[-1]
+
+    def _pids(self, child: int | str) -> list[int]:
         name = child if child == NATS else f"shard {child}"
-        found = re.findall(rf"{name} runs as process (\d+)", self.log)
-        return int(found[-1]) if found else 0
+        return [int(pid) for pid in re.findall(rf"{name} runs as process (\d+)", self.log)]
+
+    def send_signal(self, child: int | str, number: int) -> int:
+        """Signal a shard or NATS once it has served, and return its pid."""
+        pid = self.wait_for(lambda: self._pids(child))[-1]
+        assert os.getpgid(pid) == self.process.pid, f"{pid} now belongs to another process"
+        os.kill(pid, number)
+        return pid
 
     def kill(self, child: int | str) -> None:
         """SIGKILL a shard or NATS. The supervisor starts it again."""
-        pid = self._killed[child] = self.wait_for(lambda: self.pid(child))
-        os.kill(pid, signal.SIGKILL)
+        self._killed[child] = self.send_signal(child, signal.SIGKILL)
 
     def wait_until_back(self, child: int | str) -> None:
         """Wait until the successor of a killed child serves."""

@@ -167,7 +167,7 @@ def test_the_supervisor_starts_reloads_restarts_and_stops_its_children(tmp_path)
             does_without_a_shard_that_hangs(broker)
             port, pids = broker.port, [broker.pid(child) for child in (0, 1, NATS)]
             assert {os.getpgid(pid) for pid in pids} == {broker.process.pid}
-            os.kill(pids[0], signal.SIGSTOP)  # a frozen shard cannot notice the supervisor's death
+            broker.send_signal(0, signal.SIGSTOP)  # a frozen shard cannot notice its parent's death
     # The supervisor was killed with SIGKILL. Start another without waiting for the old children.
     with served(data, 2, "--bind", f"{HOST}:{port}") as broker:
         wait_until_gone(pids)
@@ -197,9 +197,9 @@ def keeps_the_password_to_itself(broker):
 
 
 def does_without_a_shard_that_hangs(broker):
-    os.kill(broker.pid(1), signal.SIGSTOP)
+    broker.send_signal(1, signal.SIGSTOP)
     assert all(resumes_and_is_acknowledged(broker, 0) for _ in range(8))
-    os.kill(broker.pid(1), signal.SIGCONT)
+    broker.send_signal(1, signal.SIGCONT)
     with urlopen(urljoin(broker.page, "/metrics")) as answer:  # noqa: S310
         assert b'process_restarts_total{process="shard 1"} 1.0' in answer.read()
 
@@ -237,5 +237,7 @@ def test_the_supervisor_exits_with_the_reason_of_a_shard_that_cannot_start(tmp_p
         assert last.startswith("amqtt-durable: shard 1: the broker cannot start: "), broker.log
         assert "shard-1" in last
         assert not is_running(broker.pid(NATS))
+        with pytest.raises(LookupError):
+            broker.pid(1)
     finally:
         broker.close()

@@ -1,7 +1,6 @@
 """The commands, the metrics and the health of a real `serve --shards`."""
 
 import json
-import os
 import signal
 import urllib.error
 import urllib.request
@@ -72,7 +71,7 @@ def test_an_operator_sees_one_broker_and_the_shard_that_is_frozen(tmp_path):
         broker.wait_for(lambda: get(f"{broker.page}/health/ready")[0] == 200)
         assert command("health").exit_code == 0
 
-        os.kill(broker.pid(1), signal.SIGSTOP)
+        broker.send_signal(1, signal.SIGSTOP)
         try:
             assert "no answer from shard 1" in command("sessions").stderr
             assert command("publish", "jobs/1", "again").exit_code == 0
@@ -83,7 +82,7 @@ def test_an_operator_sees_one_broker_and_the_shard_that_is_frozen(tmp_path):
             assert (health.exit_code, "failing shards: shard 1" in health.stdout) == (1, True)
             assert 'amqtt_durable_shard_up{shard="1"} 0.0' in get(f"{broker.page}/metrics")[1]
         finally:
-            os.kill(broker.pid(1), signal.SIGCONT)
+            broker.send_signal(1, signal.SIGCONT)
         broker.wait_for(lambda: command("shards").exit_code == 0)
         broker.wait_for(lambda: call(data, "session", client_id=devices[1])["waits"] == 2)
         assert broker.stop() == 0
@@ -94,7 +93,7 @@ def test_an_operator_sees_one_broker_and_the_shard_that_is_frozen(tmp_path):
 @pytest.mark.campaign
 def test_the_restart_of_a_killed_shard_is_an_event(tmp_path):
     with served(tmp_path, COUNT) as broker:
-        os.kill(broker.pid(1), signal.SIGKILL)
+        broker.kill(1)
         broker.wait_for(lambda: call(tmp_path, "events", kind="process_restarted")["events"])
         printed = CliRunner().invoke(app, ["events", "--data", str(tmp_path)]).stdout
         assert "UTC  The supervisor restarts shard 1: it was ended by signal 9." in printed
