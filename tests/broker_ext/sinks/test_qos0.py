@@ -475,6 +475,7 @@ async def test_a_stored_message_follows_little_qos_0_on_a_slow_link(monkeypatch,
         await publish(broker, *[bytes(size)] * 50, qos=0)
         await publish(broker, b"alarm", topic=b"alerts/alarm")
         await until(lambda: sink(broker).dispatcher.leased)
+        assert sink(broker).metrics.done == 0
         peer.transport.resume_reading()
         await remote.until(lambda r: len(r.taken) == 51)
         assert remote.payloads().index(b"alarm") == ahead

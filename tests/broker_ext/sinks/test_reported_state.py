@@ -1,5 +1,6 @@
 """What `outbox backlog` and `health` say of a webhook that fails without pausing."""
 
+from broker_ext.admin.health import Health
 from broker_ext.admin.outbox import outbox_backlog
 from broker_ext.sinks.failing import AWAITS_RETRY, REJECTIONS_MIN
 from broker_ext.sinks.sink import Sink
@@ -53,7 +54,7 @@ async def test_expiry_ends_the_report_of_an_old_retry():
         assert (sink(broker).metrics.expired, await trouble(broker)) == (1, "")
 
 
-async def test_rejections_in_a_row_are_reported_until_a_message_is_accepted():
+async def test_rejections_in_a_row_are_reported_until_a_message_is_accepted(tmp_path):
     async with answering() as receiver, running(sinks=hook(receiver)) as broker:
         receiver.default = Answer(400)
         await publish(broker, *[b"bad"] * (REJECTIONS_MIN - 1))
@@ -62,6 +63,8 @@ async def test_rejections_in_a_row_are_reported_until_a_message_is_accepted():
         await publish(broker, b"bad")
         await run_for(broker, 600, step_s=600)
         assert await trouble(broker) == "every message is rejected (HTTP 400)"
+        _, health = await Health(broker.core, tmp_path, lambda: True).ready()
+        assert [one["state"] for one in health["checks"] if one["name"] == "sinks"] == ["warning"]
         receiver.default = Answer()
         await publish(broker, b"good")
         await done(broker, 1)
