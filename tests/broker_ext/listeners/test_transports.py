@@ -1,9 +1,11 @@
 """TCP, TLS, WebSocket and the streams of another server behave alike."""
 
 import asyncio
+import base64
 import logging
 import socket
 import struct
+import uuid
 
 import paho.mqtt.client as mqtt
 import pytest
@@ -138,7 +140,6 @@ async def test_paho_stays_connected_through_the_heartbeats_of_a_websocket(servin
 
 
 async def test_a_websocket_gets_a_pong_only_after_a_whole_period_of_silence(serving, monkeypatch):
-    """Paho for Java disconnects at a Pong, and avoids Pongs by a short Keep Alive."""
     period_s = 0.2
     monkeypatch.setattr(websocket, "HEARTBEAT_S", period_s)
     async with serving("ws") as (_, device):
@@ -155,6 +156,25 @@ async def test_a_websocket_gets_a_pong_only_after_a_whole_period_of_silence(serv
         await read_until(Opcode.BINARY)
         await read_until(Opcode.PONG)
         assert now() - published_s > 0.9 * period_s
+
+
+@pytest.mark.main_path
+@pytest.mark.parametrize(
+    ("key", "opcode"),
+    [(str(uuid.UUID(int=7, version=4))[:16], Opcode.BINARY), ("0123456789abcdef", Opcode.PONG)],
+    ids=["Paho for Java", "other"],
+)
+async def test_paho_for_java_gets_an_empty_frame_instead_of_a_pong(
+    serving, monkeypatch, key, opcode
+):
+    monkeypatch.setattr(websocket, "HEARTBEAT_S", 0.05)
+    encoded = base64.b64encode(key.encode()).decode()
+    monkeypatch.setattr("websockets.client.generate_key", lambda: encoded)
+    async with serving("ws") as (_, device):
+        framed = device._writer
+        while not (frames := framed.protocol.events_received()):
+            framed.protocol.receive_data(await framed.reader.read(100))
+        assert (frames[0].opcode, frames[0].data) == (opcode, b"")
 
 
 async def test_a_websocket_message_may_come_in_fragments(serving):
