@@ -47,8 +47,7 @@ def may_have_overflowed(session: Session, reason: CloseReason) -> bool:
 def narrow_after_hang_ups(connection: Connection, session: Session) -> None:
     """Begin the small window if the client needs it. Call this before the session sends."""
     hang_ups = connection.connection_set.events.problems.overflows_of(session.client_id)
-    # The queues of a clean session are small, and would drop what a small window holds back.
-    if not hang_ups or connection.is_bridge or not session.durable:
+    if not hang_ups or connection.is_bridge:
         return
     has_few_attempts = 0 < connection.registry.settings.max_delivery_attempts <= HANG_UPS_MIN
     needed = EARLY_HANG_UPS if has_few_attempts else HANG_UPS_MIN

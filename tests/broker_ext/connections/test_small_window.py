@@ -79,13 +79,30 @@ async def test_an_acknowledgement_restores_the_window_of_the_next_connection(bro
 
 
 @pytest.mark.parametrize("topic_filter", [b"cmd", b"$share/loggers/cmd"])
-async def test_a_clean_session_keeps_its_window(broker, topic_filter):
+async def test_a_clean_session_loses_nothing_to_the_small_window(broker, topic_filter):
     backend = await broker.connect(b"backend", clean=True)
-    for _ in range(4):
+    for window in (100, 100, 100, 10):
         logger = await broker.subscriber(b"logger", topic_filter, clean=True)
-        await backend.deliver(b"cmd", *COMMANDS[:100])
-        await exactly(logger, 100)
-        await logger.cut()
+        await backend.deliver(b"cmd", *COMMANDS)
+        received = await exactly(logger, window)
+        if window == 100:
+            await logger.cut()
+    logger._packets.extend(received)
+    assert await logger.payloads(len(COMMANDS)) == COMMANDS
+
+
+async def test_a_clean_session_gets_its_retained_messages_in_small_windows(broker):
+    backend = await broker.connect(b"backend", clean=True)
+    for number in range(60):
+        backend.publish(b"settings/%d" % number, b"on", retain=True)
+        await backend.next(Puback)
+    for _ in range(3):
+        valve = await broker.subscriber(b"valve", b"settings/#", clean=True)
+        await exactly(valve, 60)
+        await valve.cut()
+    valve = await broker.subscriber(b"valve", b"settings/#", clean=True)
+    valve._packets.extend(await exactly(valve, 10))
+    assert await valve.payloads(60) == [b"on"] * 60
 
 
 async def test_a_client_that_hangs_up_at_few_messages_keeps_its_window(broker):
