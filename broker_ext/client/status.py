@@ -9,7 +9,7 @@ from paho.mqtt.client import ConnectFlags
 from paho.mqtt.properties import Properties
 
 from broker_ext.client.errors import GenerationChanged
-from broker_ext.client.properties import resume_error
+from broker_ext.client.properties import resume_error, user_properties
 
 
 class Outcome(StrEnum):
@@ -61,7 +61,7 @@ def session_status(flags: ConnectFlags, properties: Properties | None = None) ->
     error = resume_error(properties)
     if error is None:
         return SessionStatus(Outcome.RESUMED if flags.session_present else Outcome.NEW)
-    if not flags.session_present:
+    if not flags.session_present or user_properties(properties).get("reset") == "repeated":
         outcome = Outcome.RESET
     elif isinstance(error, GenerationChanged):
         outcome = Outcome.UNCHECKED

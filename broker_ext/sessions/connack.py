@@ -11,6 +11,9 @@ as read in these cases:
 - The client has subscribed or published on REPORTS_MAX connections. A sleeping sensor may never
   have a packet to answer. If all those CONNACKs were lost, the client misses the notice.
 - A bridge publishes or subscribes, because bridges wait for their CONNACK.
+
+A client must discard its unacknowledged publishes at each Session Present 0 [MQTT5-3.2.2-5]. So a
+reset is repeated with Session Present 1 where that hides nothing (``is_present``).
 """
 
 from __future__ import annotations
@@ -33,7 +36,8 @@ from broker_ext.wire import (
     ReasonString,
     Subscribe,
 )
-from storage.api import NO_NOTICE
+from broker_ext.wire.home import INLINE
+from storage.api import NO_NOTICE, Notice, Snapshot
 from storage.rows.names import NameCache
 
 IS_BRIDGE: Final = b"client", b"bridge"
@@ -44,6 +48,10 @@ TIMEOUT_MIN_S: Final = 30
 TIMEOUT_WITHOUT_KEEP_ALIVE_S: Final = 120
 UNANSWERED_MAX: Final = 2
 """After this many reports without an answer, the client gets a short report."""
+REPORT_BYTES_MIN: Final = 64
+"""The smallest Maximum Packet Size at which a CONNACK has room for the property ``resume``."""
+REPEATED_RESET: Final = b"reset", b"repeated"
+"""The User Property that tells a reset with Session Present 1 from a gap or an unchecked resume."""
 CLIENTS_MAX: Final = 100_000
 CLIENT_ID_BYTES_MAX: Final = 8 << 20
 """Limits of ``UnansweredReports``: the number of client ids, and their total size."""
@@ -53,6 +61,30 @@ def comes_from_bridge(connect: Connect) -> bool:
     """Return whether the client says that it is a bridge, in any version of MQTT."""
     pairs = connect.properties.all(Property.USER_PROPERTY) if connect.properties else ()
     return connect.is_bridge or IS_BRIDGE in pairs
+
+
+def has_subscribed_again(snapshot: Snapshot, notice: Notice) -> bool:
+    """Return whether a client has subscribed since a 409 or 410 was first reported to the client.
+
+    Subscriptions alone do not show that, because a plugin can subscribe for an offline client.
+    """
+    return bool(notice.code and notice.times and snapshot.subscriptions)
+
+
+def is_present(connect: Connect, snapshot: Snapshot, notice: Notice) -> bool:
+    """Return the Session Present flag for a stored session.
+
+    While a reset is pending, the flag is set only for a client that has subscribed again, and that
+    can read the reset from the property ``resume``. Bridges and the program's own subscriptions
+    act on the flag.
+    """
+    if not notice.is_reset:
+        return True
+    if connect.version < 5 or comes_from_bridge(connect) or connect.client_id.startswith(INLINE):
+        return False
+    bytes_max = connect.properties and connect.properties.get(Property.MAXIMUM_PACKET_SIZE)
+    has_room = not bytes_max or bytes_max >= REPORT_BYTES_MIN
+    return has_room and has_subscribed_again(snapshot, notice)
 
 
 class UnansweredReports:
@@ -74,10 +106,11 @@ class UnansweredReports:
             self._counts.keep(client_id, count + 1, 0 if count else len(client_id))
 
     def fit(self, client_id: bytes, report: ReasonString) -> ReasonString:
-        """Return the report, or only its property ``resume`` if the client keeps hanging up."""
+        """Return the report, or only its essential properties if the client keeps hanging up."""
         if self._counts.get(client_id, 0) < UNANSWERED_MAX:
             return report
-        return ReasonString(pairs=tuple(pair for pair in report.pairs if pair[0] == b"resume"))
+        kept = (pair for pair in report.pairs if pair[0] == b"resume" or pair == REPEATED_RESET)
+        return ReasonString(pairs=tuple(kept))
 
 
 class ConnackWatch:
@@ -128,7 +161,7 @@ class ConnackWatch:
             if type(packet) is Publish:
                 self._published(packet)
             elif type(packet.head if type(packet) is LongRequest else packet) is Subscribe:
-                self._is_active = True
+                self._count_connection()
             if not are_early and type(packet) is not Disconnect:
                 self.is_answered = True
                 is_read = is_read or self._shows_reading(packet)
@@ -136,18 +169,19 @@ class ConnackWatch:
             self._confirm()
 
     def connection_ended(self) -> None:
-        """Count a connection on which the client has subscribed or published.
+        """End the notice if the client has subscribed or published on REPORTS_MAX connections.
 
-        The notice ends after REPORTS_MAX such connections. Call this method before the session's
-        last write.
+        Call this method before the session's last write.
         """
-        if self.is_read or not self._is_active or self._record.untold_gap != NO_NOTICE:
-            return
-        notice = self._record.notice
-        if notice.times + 1 < REPORTS_MAX:
-            self._record.notify(notice._replace(times=notice.times + 1))
-        else:
+        if self._is_active and not self.is_read and self._record.notice.times >= REPORTS_MAX:
             self._confirm()
+
+    def _count_connection(self) -> None:
+        """Count the connection at its first SUBSCRIBE or PUBLISH, because a crash may end it."""
+        if not self._is_active and self._record.untold_gap == NO_NOTICE:
+            notice = self._record.notice
+            self._record.notify(notice._replace(times=min(notice.times + 1, REPORTS_MAX)))
+        self._is_active = True
 
     def _shows_reading(self, packet: Packet) -> bool:
         """Return whether a packet shows that the client has read the CONNACK."""
@@ -165,7 +199,7 @@ class ConnackWatch:
         return self._record.committer.clock.monotonic() >= self._presumed_at_s
 
     def _published(self, packet: Publish) -> None:
-        self._is_active = True
+        self._count_connection()
         if packet.qos == 2 and packet.packet_id in self._earlier_ids:
             self._earlier_ids.discard(packet.packet_id)
             if not packet.dup:

@@ -19,7 +19,7 @@ class Pending(StrEnum):
     UNCHECKED = "unchecked"
     """Session Present 1 with 409: the session has resumed in another generation."""
     RESET = "reset"
-    """Session Present 0: the client's earlier session is gone. The record is a new session."""
+    """The client's earlier session is gone. The record is a new session."""
 
 
 class Notice(NamedTuple):
@@ -31,7 +31,7 @@ class Notice(NamedTuple):
     position: the offset up to which the session had received everything.
     through: with 409 the head of the history, with 410 the last lost offset. If nothing is
         pending, a program's last report stands for the losses up to this offset.
-    times: how many connections were told and had no packet to acknowledge.
+    times: how many connections were told, and have subscribed or published.
     """
 
     pending: Pending
@@ -43,7 +43,7 @@ class Notice(NamedTuple):
 
     @property
     def is_reset(self) -> bool:
-        """Whether CONNACK has Session Present 0."""
+        """Whether CONNACK reports a reset."""
         return self.pending is Pending.RESET
 
     def has_told(self, gap: Notice) -> bool:

@@ -72,11 +72,11 @@ async def test_a_reset_is_repeated_with_its_queue_until_a_message_is_acknowledge
     for restart in (broker.restart, broker.crash_and_restart):
         await restart()
         client = await broker.connect(b"c", version=version)
-        assert not client.connack.session_present
+        assert client.connack.session_present == (version == 5)
         assert version == 4 or notice(client.connack) == b"410 deleted"
         await client.publishes(2, ack=False)
     client = await broker.connect(b"c", version=version)
-    assert not client.connack.session_present
+    assert client.connack.session_present == (version == 5)
     assert await client.payloads(2) == [b"1", b"2"]
     await client.disconnect()
     await broker.restart()
@@ -86,9 +86,10 @@ async def test_a_reset_is_repeated_with_its_queue_until_a_message_is_acknowledge
 
 
 async def test_packets_that_need_no_connack_do_not_end_the_reset_notice(broker):
-    for _ in range(REPORTS_MAX):
+    for earlier in range(REPORTS_MAX):
         client = await broker.connect(b"c", version=5)
-        assert (client.connack.session_present, notice(client.connack)) == (False, b"410 deleted")
+        assert client.connack.session_present == bool(earlier)
+        assert notice(client.connack) == b"410 deleted"
         await client.subscribe(b"cmd")
         await client.deliver(b"state", b"online")
         client.send(Puback(7), Pubrel(8))  # packet ids of the deleted session

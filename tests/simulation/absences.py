@@ -111,6 +111,8 @@ class Absence:
         self.add(self.witness, "subscribe", 0.1, filters=[[self.reports, 2]])
         for breaks_off in self.chance.choice([[False], [True, False], [False, False]]):
             self.add(who, "connect", 0.1)
+            if self.maybe(0.4):  # a reset is then repeated with Session Present 1
+                self.add(who, "subscribe", 0.1, filters=[[self.commands, 1]])
             self._report(breaks_off=breaks_off)
         if self.maybe(0.6):  # an acknowledgement proves that the device has read its CONNACK
             self.add(who, "subscribe", 0.1, filters=[[self.commands, 1]])

@@ -59,8 +59,8 @@ class Scenario:
     """Records the facts for a string of steps.
 
     The prefix ``name:`` makes that client the subscriber from that step on. Among a step's options,
-    "absent" means Session Present 0, "brief" a session expiry of 2 s, and "unanswered" that the
-    broker's reply is missing.
+    "absent" means Session Present 0, "repeated" a reset with Session Present 1, "brief" a session
+    expiry of 2 s, and "unanswered" that the broker's reply is missing.
     """
 
     def __init__(self, options):
@@ -89,7 +89,10 @@ class Scenario:
         self._note(Sent, connect._replace(will=wills[0] if wills else None), client)
         if "unanswered" not in options:
             reasons = (one.replace("=", " ").encode() for one in options if "=" in one)
-            told = Properties(tuple((Property.USER_PROPERTY, (b"resume", one)) for one in reasons))
+            pairs = [(b"resume", one) for one in reasons]
+            if "repeated" in options:
+                pairs.append((b"reset", b"repeated"))
+            told = Properties(tuple((Property.USER_PROPERTY, pair) for pair in pairs))
             self._note(Got, Connack("absent" not in options, 0, told), client)
 
     def leave(self):
@@ -320,6 +323,7 @@ def test_the_oracle_requires_the_same_message_order_on_all_shards(theirs, rules)
 
 
 EXPIRES = "connect sub brief; leave; wait 3"
+RESET = f"{EXPIRES}; connect sub absent 410=expired"
 
 
 @pytest.mark.parametrize(
@@ -331,6 +335,10 @@ EXPIRES = "connect sub brief; leave; wait 3"
         ("connect sub 409=generation-changed", ["false-reason"]),
         ("connect sub 410=history-pruned", ["false-reason"]),
         (f"{EXPIRES}; connect sub absent 410=expired", []),
+        (f"{RESET}; subscribe t/#; leave; connect sub repeated 410=expired", []),
+        (f"{RESET}; subscribe t/#; leave; connect sub absent 410=expired", ["needless-reset"]),
+        (f"{RESET}; leave; connect sub absent 410=expired", []),
+        (f"{RESET}; leave; connect sub repeated 410=expired", ["false-session-present"]),
         (f"{EXPIRES}; wait 20; connect sub absent", []),
         (f"{EXPIRES}; connect sub absent", ["untold"]),
         (f"{EXPIRES}; connect sub absent 410=deleted", ["false-reason"]),

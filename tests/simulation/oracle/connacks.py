@@ -39,10 +39,43 @@ def findings(evidence, outcomes):
                 if problem := _why_untrue(evidence, outcomes, earlier, link):
                     text = f"{link} is told {link.resume}, {problem}"
                     yield Finding("false-reason", text, link.accepted, client)
+            if link.repeats_reset:
+                evidence.reached["reset repeated with Session Present 1"] += 1
+                if not (link.resume and _may_have_subscribed_again(evidence, earlier, link)):
+                    text = f"{link} gets Session Present 1 at a reset, and has not subscribed again"
+                    yield Finding("false-session-present", text, link.accepted, client)
+            elif link.resume and _has_subscribed_again(evidence, outcomes, earlier, link):
+                text = f"{link} has subscribed again, and gets another Session Present 0"
+                yield Finding("needless-reset", text, link.accepted, client)
             if earlier and _continues(evidence, earlier[-1], link):
                 check = _untold_doubt if link.is_present else _untold_reset
                 if problem := check(evidence, outcomes, earlier[-1], link):
                     yield Finding("untold", f"{link} {problem}", link.accepted, client)
+
+
+def _may_have_subscribed_again(evidence, earlier, link):
+    """Whether a client has asked for a subscription since its session last resumed."""
+    since = max((one.accepted for one in earlier if one.is_present), default=0)
+    if evidence.time.restores_in(0, link.accepted):
+        since = 0
+    return any(
+        one.client == link.client and since <= one.asked < link.accepted
+        for one in evidence.subscriptions
+    )
+
+
+def _has_subscribed_again(evidence, outcomes, earlier, link):
+    """Whether a link with Session Present 0 only repeats a reset, and has a subscription."""
+    if link.is_present or not earlier or earlier[-1].resume != link.resume:
+        return False
+    last = earlier[-1]
+    if last.is_present or outcomes.causes(link.client, last.accepted + 1e-8, link.accepted):
+        return False
+    newest = (requests[-1] for requests in evidence.requests[link.client].values())
+    return any(
+        one in evidence.subscriptions and one.link is last and one.granted < last.left
+        for one in newest
+    )
 
 
 def _why_untrue(evidence, outcomes, earlier, link):

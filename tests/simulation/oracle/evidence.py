@@ -61,6 +61,7 @@ class Link:
     pings, pongs: the times of its PINGREQs and PINGRESPs.
     expiry_s: of its session. last_expiry_s: the same after its DISCONNECT.
     resume: the User Property of its CONNACK.
+    repeats_reset: its CONNACK has Session Present 1, but reports a reset. ``is_present`` is false.
     feeds: Subscription Identifier -> the feed of a follower.
     """
 
@@ -77,6 +78,7 @@ class Link:
     is_refused: bool = False
     is_present: bool = False
     resume: str = ""
+    repeats_reset: bool = False
     has_token: bool = False
     left: float = inf
     how: str = ""
@@ -367,9 +369,10 @@ class Evidence:
     def _got_connack(self, link, at, packet):
         link.is_refused = packet.reason != 0
         if not link.is_refused:
-            link.accepted, link.is_present = at, packet.session_present
             user = dict((packet.properties or NO_PROPERTIES).all(Property.USER_PROPERTY))
             link.resume = user.get(b"resume", b"").decode()
+            link.repeats_reset = packet.session_present and user.get(b"reset") == b"repeated"
+            link.accepted, link.is_present = at, packet.session_present and not link.repeats_reset
 
     def _sent_pingreq(self, link, at, _packet):
         link.pings.append(at)
