@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from itertools import product, zip_longest
 from typing import Final, NamedTuple, TypeVar
 
+from broker_ext.access.acl import BRIDGE_STATE
 from broker_ext.access.acl_doubts import confirmed
 from broker_ext.mosquitto.dynsec import (
     RECEIVE,
@@ -178,7 +179,8 @@ def _everything(rules: Iterable[RoleRule]) -> list[str]:
 
 
 def _writable(topics: Iterable[str]) -> list[str]:
-    return [topic for topic in topics if not topic.startswith("$SYS")]
+    """Replace the filters under $SYS, where a client can publish only its state as a bridge."""
+    return [*(topic for topic in topics if not topic.startswith("$SYS")), BRIDGE_STATE.decode()]
 
 
 def _direction(rules: Iterable[RoleRule], kind: str, by_default: list[str]) -> _Direction:

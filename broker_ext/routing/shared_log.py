@@ -7,12 +7,15 @@ log, and each shard routes the message when reading that log.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from typing import Final, Protocol
+from typing import Protocol
 
+from broker_ext.wire import BRIDGE_STATES
 from storage.api import Entry
 
-LOCAL: Final = b"$SYS/"
-"""Topics that begin with this are about one shard, and stay out of the log."""
+
+def is_local(topic: bytes) -> bool:
+    """Return whether a topic is about one shard, and stays out of the log."""
+    return topic.startswith(b"$SYS/") and not topic.startswith(BRIDGE_STATES)
 
 
 class SharedLog(Protocol):

@@ -19,7 +19,7 @@ import msgspec
 from nats.aio.msg import Msg
 
 from broker_ext.routing.retained import RetainedStore
-from broker_ext.routing.shared_log import LOCAL
+from broker_ext.routing.shared_log import is_local
 from broker_ext.shards.log.dates import expiry_ms, logged
 from broker_ext.shards.log.records import (
     FIRST,
@@ -109,7 +109,7 @@ class StateExchange:
         size = 0
         self._retained.end_previews()
         for message in self._retained.after(after or b""):
-            if not message.topic.startswith(LOCAL):
+            if not is_local(message.topic):
                 page.append(logged(message, self._committer))
                 size += message.size
             if len(page) >= PAGE_MESSAGES or size >= PAGE_BYTES:
@@ -137,7 +137,7 @@ class StateExchange:
         retained = self._retained
         retained.messages_max = retained.bytes_max = sys.maxsize
         retained.end_previews()
-        outdated = {topic for topic in retained.messages if not topic.startswith(LOCAL)}
+        outdated = {topic for topic in retained.messages if not is_local(topic)}
         while answer.retained:
             for topic, payload, flags, origin, date_ms, properties in answer.retained:
                 outdated.discard(topic)

@@ -94,9 +94,9 @@ async def test_a_fleet_on_reserved_topics_displaces_no_denial_by_the_acl(monkeyp
 
 
 @pytest.mark.parametrize("version", [4, 5])
-async def test_the_state_and_will_of_a_mosquitto_bridge_are_no_problem(warnings, version):
+async def test_the_state_and_will_of_a_bridge_under_another_id_are_no_problem(warnings, version):
     async with running() as broker:
-        edge = await broker.connect(b"edge", version=version, clean=True, will=will(BRIDGE_STATE))
+        edge = await broker.connect(b"shed", version=version, clean=True, will=will(BRIDGE_STATE))
         await edge.deliver(BRIDGE_STATE, b"1")
         before = broker.core.metrics.dropped_publish_denied
         edge.abort()
