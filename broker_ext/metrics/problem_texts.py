@@ -126,6 +126,23 @@ def full_queue_text(drops: Recurrence[bool]) -> str:
     )
 
 
+def retained_full_text(losses: Recurrence[bytes]) -> str:
+    messages = "1 message" if losses.times == 1 else f"{losses.times:,} messages"
+    return (
+        f"{messages} not retained, because the broker is at max_retained_messages or "
+        f"max_retained_bytes. The last was for {quoted(losses.last)}. Raise the limit, or delete "
+        "retained messages."
+    )
+
+
+def subscriptions_full_text(refusals: Recurrence[bytes]) -> str:
+    return (
+        f"The subscription to {quoted(refusals.last)} was refused, because the client is at "
+        "max_subscriptions, or at a fixed limit that the log names. A persistent session keeps its "
+        "old subscriptions: let the client unsubscribe or use a wildcard, or raise the option."
+    )
+
+
 def qos0_backlog_text(_delays: Recurrence[None]) -> str:
     return (
         "QoS 1 and 2 messages wait behind stored QoS 0 messages, because the client receives too "

@@ -2,9 +2,9 @@
 
 The messages are stored, and are also kept in memory, because each new subscription searches them.
 The configuration limits their number and size. A message that exceeds a limit is not retained; this
-is counted, and logged once an hour. Such a message still removes the topic's previous message, or
-subscribers would mistake an outdated value for the latest. An expired message is no longer sent,
-and is deleted within a second [MQTT5-3.3.2-5].
+is counted, reported as a problem of its publisher, and logged once an hour. Such a message still
+removes the topic's previous message, or subscribers would mistake an outdated value for the latest.
+An expired message is no longer sent, and is deleted within a second [MQTT5-3.3.2-5].
 """
 
 from __future__ import annotations
@@ -95,6 +95,10 @@ class RetainedStore:
         self.bytes = 0
         self.on_change: Callable[[Entry], None] | None = None
         """Called with each newly retained message, and with an empty message for each removal."""
+        self.on_full: Callable[[bytes, bytes], None] | None = None
+        """Called with the publisher's client id and the topic of a message that exceeds a limit."""
+        self.last_full_ms = -math.inf
+        """When a message has last exceeded a limit."""
         self.deletes_through: Callable[[], int] = committer.clock.now_ms
         """Returns the time up to which expired messages are deleted. A shard uses its log's
         time."""
@@ -225,7 +229,7 @@ class RetainedStore:
             self._set(message, growth)
         else:
             self.metrics.drop(DropReason.RETAINED_FULL)
-            self.warn_full()
+            self.report_full(origin, topic)
             return self.keep(topic, b"", 0)
         op, done = Retain(message), None
         if not payload:
@@ -291,8 +295,17 @@ class RetainedStore:
             return True
         return old is not None and growth <= 0  # allowed even after a limit was lowered
 
-    def warn_full(self) -> None:
-        """Log that a message exceeded a limit, unless that was logged recently."""
+    @property
+    def is_enabled(self) -> bool:
+        """Whether the limits allow any message. An operator disables the feature with 0."""
+        return bool(self.messages_max and self.bytes_max)
+
+    def report_full(self, origin: bytes, topic: bytes) -> None:
+        """Report that a message exceeds a limit. ``origin`` is the publisher's client id."""
+        if self.is_enabled:
+            self.last_full_ms = self.committer.clock.now_ms()
+            if origin and self.on_full is not None:
+                self.on_full(origin, topic)
         now_s = self.committer.clock.monotonic()
         if now_s < self._next_warning_s:
             return

@@ -163,7 +163,7 @@ class Publisher:
         is_written = audience.log or retain or (qos == 2 and self.record is not None)
         exceeds_retained = retain and not self.router.retained.takes(topic, payload, properties)
         if exceeds_retained:
-            self.router.retained.warn_full()
+            self.router.retained.report_full(self.client_id, topic)
         if exceeds_retained or (
             is_written and self.router.committer.full and not self.peer.awaiting
         ):

@@ -97,6 +97,7 @@ class ShardPublisher(Publisher):
         reason = Reason.QUOTA_EXCEEDED if self._takes(topic) else Reason.TOPIC_NAME_INVALID
         if reason == Reason.QUOTA_EXCEEDED:
             self.router.metrics.refused_quota += 1
+            self.router.retained.report_full(self.client_id, topic)
         else:
             self.router.refuse(topic)
         if qos and self.peer.version == 5:
