@@ -25,7 +25,7 @@ request = RequestFactory().post("/", {"state": "on"})
 request.user = User(is_superuser=True)
 print(switch(request, "sensor").status_code)
 """
-SERVER_UNAVAILABLE = 0x88
+NOT_AUTHORIZED = 0x87
 
 
 def post_to_the_view():
@@ -61,15 +61,15 @@ def test_logins_and_readings_recover_from_a_restart_of_the_database():
         create_project(database)
         with log.open("w") as err, background([*MANAGE, "mqtt"], stderr=err) as process:
             port = listening_port(log.read_text)
-            assert refusal("sensor", "wrong") == refusal("customer", "pw") != SERVER_UNAVAILABLE
+            assert refusal("sensor", "wrong") == refusal("customer", "pw") == NOT_AUTHORIZED
             with device("sensor", "pw") as sensor:
                 sensor.deliver("sensors/1", "n/a", "0")
                 wait_until(stored)
                 database.crash()
                 sensor.deliver("sensors/1", *map(str, range(1, 11)))
-                during_outage = refusal("sensor", "pw")
+                during_outage = device("sensor", "pw").connect_closed()
                 database.start()
-                assert during_outage == SERVER_UNAVAILABLE
+                assert during_outage.session_present_flags == []
                 sensor.connect().deliver("sensors/1", *map(str, range(11, 21)))
             wait_until(lambda: stored() == list(range(21)))
             assert post_to_the_view() == 202

@@ -7,8 +7,6 @@ plugins:
   broker_ext.DurableSessionPlugin:
     expand_env: true
     max_bytes: ${MAX_BYTES:-}
-    # MQTT.js reconnects after a closed connection, but not after a refusal.
-    on_unavailable: close
     access:
       password_file: /data/passwd
     admin:

@@ -33,7 +33,6 @@ function fail(reason) {
 const client = mqtt.connect("mqtt://127.0.0.1:1883", {
   protocolVersion: 5,
   resubscribe: false, // or a reconnect would repeat the first SUBSCRIBE, with its outdated position
-  reconnectOnConnackError: true,
 });
 client.on("connect", () => {
   const userProperties = saved ?? { "previous-count": "0" };

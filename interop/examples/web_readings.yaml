@@ -8,4 +8,3 @@ plugins:
     access:
       acl_file: web_readings.acl
     receipts: ["cmd/#"]
-    on_unavailable: close  # MQTT.js reconnects after a closed connection, but not after a refusal

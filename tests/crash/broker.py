@@ -44,7 +44,10 @@ def _serve(data: str, port: int, store: str, fate: Fate, log: str, keys: str) ->
     if fate.is_short:
         points.fill_the_disk_now_and_then(Path(data), port)
     encrypted = ["--key-file", keys, "--seal-topics"] if keys else []
-    app(["serve", "--data", data, "--bind", f"{HOST}:{port}", "--store", store, *encrypted])
+    config = Path(log).with_suffix(".yaml")  # the clients report each refusal without a cause
+    config.write_text("plugins: {broker_ext.DurableSessionPlugin: {on_unavailable: refuse}}")
+    options = ["--config", str(config), "--data", data, "--store", store, *encrypted]
+    app(["serve", "--bind", f"{HOST}:{port}", *options])
 
 
 class Broker:

@@ -20,6 +20,7 @@ from broker_ext.connections.admission import COUNTED_S
 from broker_ext.sessions.client_id_lock import TICK_S, ConnectDeadlines
 from tests.exploration.choices import Usual
 from tests.exploration.world import World
+from tests.support.mqtt import REFUSES
 
 if TYPE_CHECKING:
     from tests.exploration.clients import Link
@@ -79,7 +80,7 @@ def test_a_thousand_connects_together_end_with_one_owner(clean: bool) -> None:
 
 
 def test_a_client_id_in_a_reconnect_loop_is_throttled_without_delaying_others() -> None:
-    settings = Settings(max_connects_per_second=10.0, takeover_timeout_s=5.0)
+    settings = Settings(max_connects_per_second=10.0, takeover_timeout_s=5.0, **REFUSES)
     world = World(Usual(), settings=settings)
     with world.loop.running():
         flapping = [world.link(f"flap/{n}") for n in range(100)]
@@ -153,7 +154,7 @@ def test_a_pause_of_the_process_does_not_count_against_a_connect(pause_s: float)
 
 def test_a_connect_is_refused_after_a_timeout_when_the_store_hangs() -> None:
     """Each of 50 CONNECTs is refused after the timeout, and their tasks do not pile up."""
-    world = World(Usual(), settings=Settings(takeover_timeout_s=2.0))
+    world = World(Usual(), settings=Settings(takeover_timeout_s=2.0, **REFUSES))
     with world.loop.running():
         for n in range(50):
             link = world.link(f"dev/{n}", will=b"w")

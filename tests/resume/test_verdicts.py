@@ -295,7 +295,7 @@ def test_a_damaged_delivery_in_flight_resets(deployment: Deployments) -> None:
 
 def test_a_damaged_record_is_neither_resumed_nor_replaced(deployment: Deployments) -> None:
     """The session's user is unknown, so no client may take the session (P14)."""
-    with deployment() as s:
+    with deployment(on_unavailable="refuse") as s:
         device = s.offline_session("dev", "a")
         other = s.offline_session("other", "a")
         s.publish("a", *numbered(1, 3))

@@ -15,7 +15,7 @@ from amqtt.plugins.base import BasePlugin
 
 from broker_ext.broker import Broker as Core
 from broker_ext.plugin.plugin import DurableSessionPlugin
-from tests.support.mqtt import Client, open_connection
+from tests.support.mqtt import REFUSES, Client, open_connection
 from tests.support.waiting import REPLY_TIMEOUT_S
 
 DURABLE: Final = "broker_ext.DurableSessionPlugin"
@@ -173,7 +173,7 @@ def configuration(
 ) -> dict[str, Any]:
     """A configuration of amqtt with our plugin in it."""
     listeners = listeners or {"default": {"type": "tcp", "bind": "127.0.0.1:0"}}
-    mine = {"data": str(data), **(options or {})}
+    mine = {"data": str(data), **REFUSES, **(options or {})}
     others = ANONYMOUS if plugins is None else plugins
     return {"listeners": listeners, "plugins": {**others, RECORDER: {}, DURABLE: mine}, **rest}
 

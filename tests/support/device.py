@@ -95,6 +95,13 @@ class Device:
         self._open()
         return wait_until(lambda: self._refusal, "the broker does not refuse the connection")
 
+    def connect_closed(self):
+        """Open a new connection, and wait until the broker closes it without a refusing CONNACK."""
+        self._open()
+        self.wait_until_closed()
+        assert not self._refusal
+        return self
+
     def disconnect(self):
         """Send DISCONNECT if the device is connected, and stop paho's thread."""
         self.paho.disconnect()

@@ -24,7 +24,7 @@ from pwdlib.hashers.argon2 import Argon2Hasher
 
 from broker_ext.wire import Puback
 from tests.support.amqtt_broker import DURABLE, Running
-from tests.support.mqtt import Client, open_connection
+from tests.support.mqtt import REFUSES, Client, open_connection
 from tests.support.waiting import REPLY_TIMEOUT_S
 
 TCP = {"bind": "127.0.0.1:0"}
@@ -142,7 +142,7 @@ class Deployment(Running):
 
 
 def deployed(listeners=None, access=None, plugins=None, **options):
-    ours = {"data": "data", "access": access or {}, **options}
+    ours = {"data": "data", "access": access or {}, **REFUSES, **options}
     plugins = {**(plugins or {}), DURABLE: ours}
     return started({"listeners": listeners or {"default": TCP}, "plugins": plugins})
 

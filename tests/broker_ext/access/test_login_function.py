@@ -21,7 +21,7 @@ from tests.broker_ext.access.deployment import MTLS, TLS, dial, may_publish, sta
 from tests.support.amqtt_broker import ANONYMOUS
 from tests.support.garbage import collector_off, count_new
 from tests.support.manual import made_by
-from tests.support.mqtt import will
+from tests.support.mqtt import REFUSES, will
 from tests.support.waiting import until
 
 
@@ -44,7 +44,7 @@ class Accounts:
 
 
 def with_login(login, config=None, **options):
-    options |= {"login": login, "durability": "os"}
+    options |= {"login": login, "durability": "os", **REFUSES}
     return started(checked_config("data", "127.0.0.1:0", config, options))
 
 

@@ -28,7 +28,7 @@ from tests.broker_ext.access.deployment import (
     write,
 )
 from tests.support.manual import blocks, made_by
-from tests.support.mqtt import will
+from tests.support.mqtt import REFUSES, will
 from tests.support.ports import free_port
 from tests.support.processes import COMMAND, serving
 from tests.support.waiting import until
@@ -146,7 +146,7 @@ async def test_a_revoked_device_is_disconnected_and_stays_out(is_logging_in):
             await may_answer.wait()
         return is_accepted
 
-    config = checked_config("data", "127.0.0.1:0", None, {"login": slow_check})
+    config = checked_config("data", "127.0.0.1:0", None, {"login": slow_check, **REFUSES})
     async with started(config) as broker, asyncio.timeout(20):
         await broker.login(b"pump")
         assert not await broker.admits(b"lamp", client_id=b"other")  # the recipe relies on this

@@ -12,6 +12,7 @@ from broker_ext.attach.logins import QUIET_S, RemoteLogins
 from broker_ext.plugin.login_function import ASYNC_CALLS_MAX, PLAIN_CALLS_MAX, LoginCaller
 from broker_ext.wire import Connect, Reason, encode
 from tests.broker_ext.attach.programs import Host, kill
+from tests.support.mqtt import REFUSES
 from tests.support.waiting import until
 
 CONFIG = {"plugins": {"broker_ext.AttachedLogin": {}}}
@@ -31,7 +32,7 @@ async def reason(server, password, user=b"alice", client_id=b"lamp"):
 
 @pytest.mark.unix_socket
 async def test_only_the_function_of_an_attached_program_admits(tmp_path, monkeypatch, caplog):
-    async with DurableBroker(tmp_path, bind="127.0.0.1:0", config=CONFIG) as server:
+    async with DurableBroker(tmp_path, bind="127.0.0.1:0", config=CONFIG, **REFUSES) as server:
         early = asyncio.create_task(reason(server, b"right"))
         await until(lambda: server.plugin.broker.connection_set.connections)
         async with DurableBroker(tmp_path, config=CONFIG, login=check, attach=True):
@@ -121,7 +122,7 @@ async def test_waiting_for_a_program_is_no_slow_login(tmp_path, monkeypatch, cap
     monkeypatch.setattr("broker_ext.attach.logins.WAIT_S", 0.05)
     for name in ("SLOW_S", "REVIEW_S", "REPORT_S"):
         monkeypatch.setattr(f"broker_ext.access.login_queue.{name}", 0.01)
-    async with DurableBroker(tmp_path, bind="127.0.0.1:0", config=CONFIG) as server:
+    async with DurableBroker(tmp_path, bind="127.0.0.1:0", config=CONFIG, **REFUSES) as server:
         fleet = [reason(server, b"right", b"u%d" % n, b"d%d" % n) for n in range(12)]
         assert set(await asyncio.gather(*fleet)) == {Reason.SERVER_UNAVAILABLE}
         assert not problems_of(server.plugin.broker, b"")

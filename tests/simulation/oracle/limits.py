@@ -81,7 +81,7 @@ def _held(evidence, outcomes, request):
 
 def _refused_instead_of_closed(evidence, link):
     """Check that no CONNACK refuses a client for the moment under ``on_unavailable: close``."""
-    if not link.is_refused or set(evidence.time.values("on_unavailable")) != {"close"}:
+    if not link.is_refused or "refuse" in evidence.time.values("on_unavailable"):
         return
     answer = next(one for one in link.packets if type(one.packet) is Connack)
     if answer.packet.reason in (3, 0x88, 0x89, 0x9F):
