@@ -47,7 +47,7 @@ REFUSED: Final = "the endpoint refuses them, but accepts other messages"
 
 
 @dataclass(slots=True)
-class _Suspect:
+class _SuspectTopic:
     """A topic whose last message has failed.
 
     due_ms: the end of the topic's wait.
@@ -77,7 +77,7 @@ class Qos0Topics:
         self._buffer = buffer
         self._is_ordered = is_ordered
         self._in_flight: Counter[bytes] = Counter()
-        self._suspects: dict[bytes, _Suspect] = {}
+        self._suspects: dict[bytes, _SuspectTopic] = {}
         """In the order of their last failures, so that the topics take turns to probe."""
         self._probe: Qos0Message | None = None
         self._follower: Qos0Message | None = None
@@ -183,9 +183,9 @@ class Qos0Topics:
         self._paused_until_ms = max(self._paused_until_ms, now_ms + PAUSE_MS, sent.retry_at_ms)
         self.cause = sent.detail
 
-    def _note_error(self, topic: bytes, sent: SendResult, now_ms: int) -> _Suspect:
+    def _note_error(self, topic: bytes, sent: SendResult, now_ms: int) -> _SuspectTopic:
         is_new = topic not in self._suspects
-        suspect = self._suspects[topic] = self._suspects.pop(topic, None) or _Suspect()
+        suspect = self._suspects[topic] = self._suspects.pop(topic, _SuspectTopic())
         if len(self._suspects) > SUSPECTS_MAX:
             del self._suspects[next(iter(self._suspects))]
         self._errors += 1
@@ -200,7 +200,7 @@ class Qos0Topics:
         return suspect
 
     def _note_refusal(
-        self, message: Qos0Message, suspect: _Suspect, sent: SendResult, now_ms: int
+        self, message: Qos0Message, suspect: _SuspectTopic, sent: SendResult, now_ms: int
     ) -> None:
         is_new_wait = now_ms >= suspect.due_ms  # else a concurrent send or a follower has failed
         suspect.due_ms = max(suspect.due_ms, now_ms + PAUSE_MS, sent.retry_at_ms)
