@@ -215,6 +215,14 @@ def test_the_slow_links_benchmark_counts_the_commands_that_arrive():
     assert int(qos_1.split()[0]) > 0
 
 
+def test_the_benchmark_of_the_cost_of_stuck_subscribers_measures_both_cases():
+    sizes = ["--only", "groups with receipts", "--scale", "0.05"]
+    command = [sys.executable, "-m", "interop.bench.stuck_cost", *sizes]
+    ((name, small_s, *_),) = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
+    assert name == "groups with receipts"
+    assert [float(one) > 0 for one in small_s.split("/")] == [True, True]
+
+
 def test_the_benchmark_of_stuck_subscribers_sees_their_queues():
     sizes = ["--subscribers", "2", "--scale", "0.05"]
     command = [sys.executable, "-m", "interop.bench.stuck", *sizes]

@@ -3,7 +3,7 @@
 Half of the subscribers are clean sessions, and each of the others is the only member of a group.
 They subscribe with QoS 1, and never read. A publisher then sends more than the queues can take.
 Each row starts a new broker, and shows how far its peak resident memory has risen. The CPU time
-shows how long measuring the full queues blocks the event loop.
+includes shortening the full queues. ``stuck_cost`` measures what other clients notice.
 """
 
 from __future__ import annotations
