@@ -33,7 +33,7 @@ SHARE_OF_FULL_QUEUE: Final = 0.99
 def set_aside(delivery: InlineDelivery, peer: InlinePeer, dead: Amount) -> None:
     """Make a dead letter of a session's unwanted message, or drop the message near a limit.
 
-    dead: the dead letters that the handler has.
+    dead: the dead letters that the handler or subscription has.
     """
     session, entry = peer.session, delivery.entry
     assert session is not None, "the delivery comes from the session"
@@ -57,7 +57,7 @@ def set_aside(delivery: InlineDelivery, peer: InlinePeer, dead: Amount) -> None:
         filters=filters,
     )
     if not delivery.retain and parts.losses.dead_letters_lost(gap):
-        assert session.record is not None, "a handler has a name"
+        assert session.record is not None, "only a named subscription has removed filters"
         notify_online(session.record, gap_notice(option))
 
 

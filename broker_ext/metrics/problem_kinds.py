@@ -42,6 +42,8 @@ class ProblemKind(StrEnum):
     """A new version of an attached handler waits behind an older process."""
     NOT_OPENED = "not_opened"
     """The session of a handler or inline subscription has a backlog that no code reads."""
+    FILTER_UNMATCHED = "filter_unmatched"
+    """A sink, bridge or inline subscription gets messages only for a filter that was replaced."""
     LOCKED_OUT = "locked_out"
     """The client is offline, and its last CONNECT was refused."""
     HANDLER_REJECTS = "handler_rejects"
@@ -100,6 +102,7 @@ NOTED_KINDS: Final = (
     ProblemKind.FLEET_DENIED,
     ProblemKind.CRASHES,
     ProblemKind.TOPICS_REJECTED,
+    ProblemKind.FILTER_UNMATCHED,
     *INLINE_KINDS,
 )
 """The problems whose text comes from the code that detects them."""

@@ -168,10 +168,10 @@ async def test_changed_filters_keep_the_backlog_that_is_still_wanted(durable_bro
     await publish(broker, 301)
     await broker.restart()
     async with subscribe(broker, "s/#") as messages:
-        assert await numbers(messages, 299) == list(range(1, 300))
+        assert await numbers(messages, 301) == list(range(1, 302))
         stored = broker.session(CLIENT_ID).subscriber.subscriptions
         await broker.turns(lambda: list(stored) == [b"s/#"])
-        assert await numbers(messages, 2) == [300, 301]
+    assert len(await dead_letters(broker)) == 2
 
 
 async def test_only_a_new_filter_gets_retained_messages(broker):
