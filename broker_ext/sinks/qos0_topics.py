@@ -11,6 +11,8 @@ bad messages block all other devices. So only *probes* are slowed down:
 - If many topics have failed without a success in between, every message is a probe.
 - One probe is in flight at a time. After ERRORS_BEFORE_PAUSE failures in a row, a probe follows
   PAUSE_MS after the last failure.
+- If BUSY_TOPICS topics get a 429 or 503 in a row, the endpoint has a rate limit, and all topics
+  pause. For RATE_WINDOW_MS, one more such topic is enough, so that few requests are wasted.
 
 After a *refusal*, such as 404, 429 or 503, the message keeps its place, and its topic waits for
 PAUSE_MS. The cause may be the endpoint or only the message. Except after a 429, the message is
@@ -37,7 +39,8 @@ BACKLOG_MAX: Final = 10
 PAUSE_MS: Final = 1000
 OUTAGE_TOPICS: Final = 20
 BUSY_TOPICS: Final = 5
-"""Replaces OUTAGE_TOPICS after a 429 or 503, because a rate limit refuses again each second."""
+RATE_WINDOW_MS: Final = 60_000
+"""The period that a rate limit is assumed to have at most."""
 REFUSALS_MAX: Final = 5
 SKIPPED_MAX: Final = 10
 """How many refused messages a follower may overtake, and so the most that a wrong guess drops."""
@@ -83,7 +86,7 @@ class Qos0Topics:
         self._follower: Qos0Message | None = None
         self._follower_ms = 0
         """When the refusal has arrived that the follower is for."""
-        self._paused_until_ms = self._next_probe_ms = 0
+        self._paused_until_ms = self._next_probe_ms = self._has_limit_until_ms = 0
         self._errors = self._failed_topics = 0
         self._is_outage = False
 
@@ -190,12 +193,16 @@ class Qos0Topics:
             del self._suspects[next(iter(self._suspects))]
         self._errors += 1
         self._failed_topics += is_new
-        self._is_outage |= self._failed_topics >= (BUSY_TOPICS if sent.is_busy else OUTAGE_TOPICS)
+        if sent.is_busy and self._failed_topics >= BUSY_TOPICS:
+            self._has_limit_until_ms = now_ms + RATE_WINDOW_MS
+        is_at_limit = is_new and sent.is_busy and now_ms < self._has_limit_until_ms
+        self._is_outage |= is_at_limit or self._failed_topics >= OUTAGE_TOPICS
         if self._errors >= ERRORS_BEFORE_PAUSE:
             self._next_probe_ms, self.cause = now_ms + PAUSE_MS, sent.detail
         # The Retry-After of a 429 may concern one device, until a second topic gets it too.
         is_for_all = self._is_outage or (is_new and self._failed_topics > 1)
-        if sent.retry_at_ms and (is_for_all or sent.failure is not Failure.THROTTLED):
+        is_asked = sent.retry_at_ms and (is_for_all or sent.failure is not Failure.THROTTLED)
+        if is_asked or is_at_limit:
             self._pause(sent, now_ms)
         return suspect
 

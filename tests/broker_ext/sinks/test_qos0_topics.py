@@ -80,7 +80,7 @@ def test_a_long_backlog_uses_several_workers_and_its_last_values_go_alone():
 def test_a_burst_arrives_whole_at_a_rate_limit(rate, topics, status):
     webhook = Webhook([n % topics for n in range(200)], rate_limit(status, rate)).run(300 / rate)
     assert sorted(webhook.accepted) == list(range(200))
-    assert webhook.requests - 200 <= 8 * 200 / rate
+    assert webhook.requests - 200 <= 5 * 200 / rate
 
 
 @pytest.mark.parametrize("retry_after_ms", [0, 30_000])
