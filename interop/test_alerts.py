@@ -139,6 +139,12 @@ FAULTS = [
     Fault(
         "CertificateExpired", {"tls_expiry_timestamp_seconds": gauge(0, 1e9)}, 0, reported=(0, 0)
     ),
+    Fault(
+        "ParkedMessagesExpireSoon",
+        {"parked_left_seconds": gauge(1000, 500_000)},
+        0,
+        reported=(0, 0),
+    ),
     Fault("SessionsLostMessages", {"resets_total": counter(1)}, 0, reported=TEN_MINUTES),
     Fault(
         "MessagesDropped", {'dropped_total{reason="damaged"}': counter(1)}, 0, reported=TEN_MINUTES

@@ -184,6 +184,7 @@ def test_each_alert_fires_on_unhealthy_series_and_not_on_healthy_series(tmp_path
         ),
         "amqtt_durable_session_limit_ratio": ("0.5x80", "0.5x75 0.99x5", "BacklogNearLimit"),
         'amqtt_durable_dropped_total{reason="retention"}': ("5x80", "0x75 1x5", "MessagesDropped"),
+        "amqtt_durable_parked_left_seconds": ("500000x80", "1000x80", "ParkedMessagesExpireSoon"),
         "amqtt_durable_tls_renewal_due": ("0x80", "0x75 1x5", "CertificateNeedsRenewal"),
         "amqtt_durable_tls_expiry_timestamp_seconds": ("9000x80", "4000x80", "CertificateExpired"),
         "amqtt_durable_history_bytes": ("0+1x80", "0+1000x80", "HistoryFullSoon"),

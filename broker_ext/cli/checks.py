@@ -53,4 +53,6 @@ def shown_by_losses(losses: LossReport, queues: Iterable[QueueRow]) -> set[str]:
     shown = {"sinks" for queue in queues if queue["trouble"]}
     if losses["near_limit"] and losses["near_limit"]["limit"] in {"max_bytes", "max_messages"}:
         shown.add("sessions")
+    if losses.get("parked"):
+        shown.add("parked")
     return shown

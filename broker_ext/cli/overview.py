@@ -22,6 +22,7 @@ from broker_ext.cli.printing import (
     loss_lines,
     missing_shards,
     print_json,
+    print_losses,
     readable,
     warn_if_incomplete,
 )
@@ -76,6 +77,9 @@ def history(data: DataOption = DEFAULT_DATA, as_json: JsonOption = False) -> Non
     checks = check_lines(unhealthy_checks(data), shown_by_losses(losses, queues))
     for line in (*checks, history_line(found, losses), *loss_lines(losses, queues)):
         print_wrapped(line)
+    if losses["recent"]:
+        typer.echo()
+        print_losses(losses["recent"])
 
 
 @app.command()

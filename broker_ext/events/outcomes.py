@@ -13,16 +13,32 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
+from broker_ext.config.bridges import BRIDGE_PREFIX
 from broker_ext.delivery.ledger import PAST, Command, InFlightMessage
 from broker_ext.delivery.window import Window
 from broker_ext.events.publisher import PREFIX
 from broker_ext.events.receipts import NO_SUBSCRIBER, Receipts
+from broker_ext.history.losses import Losses
 from broker_ext.metrics.counters import DropReason, Metrics
 from broker_ext.wire import Puback, Pubrec, Reason
+from broker_ext.wire.home import INLINE
 from storage.api import GROUP_COPY, Entry
+from storage.topics.filters import is_shared
 
 DROPS_MAX: Final = 10_000
 """How many recent drops are remembered for ``trace``."""
+LISTED: Final = frozenset(
+    {
+        DropReason.QUEUE_FULL,
+        DropReason.TOO_LARGE,
+        DropReason.NEVER_ACKNOWLEDGED,
+        DropReason.REJECTED,
+    }
+)
+"""The drops of QoS 1 and 2 messages that the list of losses gets from here."""
+LISTED_FOR_GROUPS: Final = frozenset({DropReason.FORBIDDEN, DropReason.SESSION_ENDED})
+"""A session's backlog is recorded by the code that drops it. Its other messages with these reasons
+are live traffic, which the ACL filters, or which a clean session no longer wants."""
 
 
 class DeliveryOutcomes:
@@ -35,8 +51,9 @@ class DeliveryOutcomes:
     forgotten: for each reason, the highest offset that was evicted from ``drops``.
     """
 
-    def __init__(self, metrics: Metrics, receipts: Receipts | None = None) -> None:
+    def __init__(self, metrics: Metrics, losses: Losses, receipts: Receipts | None = None) -> None:
         self._metrics = metrics
+        self._losses = losses
         self.receipts = receipts
         self.drops: OrderedDict[tuple[bytes, int], str] = OrderedDict()
         self.forgotten: dict[str, int] = {}
@@ -61,11 +78,18 @@ class DeliveryOutcomes:
     # ------------------------------------------------------------------------------- outcomes
 
     def acknowledged(
-        self, name: bytes, window: Window, packet: Puback | Pubrec, *, fits_any_qos: bool = False
+        self,
+        name: bytes,
+        window: Window,
+        packet: Puback | Pubrec,
+        *,
+        fits_any_qos: bool = False,
+        is_dead_letter: bool = False,
     ) -> bool:
         """Note an acknowledgement, before the window handles it.
 
         fits_any_qos: the message was sent with QoS 1, whatever QoS its delivery has.
+        is_dead_letter: a rejected message is stored as a dead letter.
         Returns False if the acknowledgement must be ignored, because the message has not been read
         from the store yet and a receipt may need it. The message will be resent shortly, as if the
         acknowledgement had arrived a little later.
@@ -82,26 +106,47 @@ class DeliveryOutcomes:
         if receipts is not None and not inflight.sent and inflight.entry is None:
             return False
         if packet.reason >= Reason.UNSPECIFIED_ERROR:
-            self.dropped(name, inflight, DropReason.REJECTED, reason_code=int(packet.reason))
+            self.dropped(
+                name,
+                inflight,
+                DropReason.REJECTED,
+                is_dead_letter=is_dead_letter,
+                reason_code=int(packet.reason),
+            )
         elif receipts is not None and (command := self.prepare(inflight)):
             receipts.add("delivered", name, command)
         return True
 
     def dropped(
-        self, name: bytes, what: InFlightMessage | Entry, reason: DropReason, **more: object
+        self,
+        name: bytes,
+        what: InFlightMessage | Entry,
+        reason: DropReason,
+        *,
+        is_dead_letter: bool = False,
+        **more: object,
     ) -> None:
         """Note that a subscriber will never acknowledge a message.
 
         what: the delivery. If there is no delivery, the message with the subscriber's QoS.
+        is_dead_letter: the message is stored as a dead letter, so it does not count as dropped.
         more: further fields of the receipt.
         """
         if isinstance(what, InFlightMessage):
-            offset = 0 if what.is_copy else what.offset
-            self.passed_over(what.group_name or name, offset, reason)
+            subscriber, offset = what.group_name or name, 0 if what.is_copy else what.offset
             command, in_flight = self.prepare(what) if what.qos else None, self._may_be_sent(what)
         else:
-            self.passed_over(name, what.offset, reason)
+            subscriber, offset = name, what.offset
             command, in_flight = Command.of(what) if self.has_receipt(what) else None, False
+        if is_dead_letter:
+            if not subscriber.startswith((INLINE, BRIDGE_PREFIX)):  # these have their own counters
+                self._metrics.session_dead += 1
+            self.remember(subscriber, offset, reason.name.lower())
+        else:
+            is_listed = reason in LISTED or (reason in LISTED_FOR_GROUPS and is_shared(subscriber))
+            if is_listed and what.qos and (subscriber, offset) not in self.drops:
+                self._losses.dropped(subscriber, reason)
+            self.passed_over(subscriber, offset, reason)
         if command is not None and self.receipts is not None:
             self.receipts.dropped(name, command, reason.name.lower(), in_flight=in_flight, **more)
         if reason is DropReason.NEVER_ACKNOWLEDGED and self.receipts is not None:

@@ -76,7 +76,7 @@ async def _report(
     since_ms = min(RetryEnvelope.of(one).arrived_ms for one in lost)
     filters = tuple(sorted({name for one in lost for name in _filters_of(one, snapshot)}))
     gap = ProgramGap(client_id, option, min(offsets) - 1, max(offsets), since_ms, filters=filters)
-    if losses.dead_letters_lost(gap):
+    if losses.dead_letters_lost(gap, len(lost)):
         session = registry.owners.get(client_id)
         record = None if session is None else session.record
         notify_program(registry.committer, snapshot.consumer, record, gap_notice(option))

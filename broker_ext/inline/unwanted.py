@@ -56,7 +56,7 @@ def set_aside(delivery: InlineDelivery, peer: InlinePeer, dead: Amount) -> None:
         delivery.arrival_ms,
         filters=filters,
     )
-    if not delivery.retain and parts.losses.dead_letters_lost(gap):
+    if not delivery.retain and parts.losses.dead_letters_lost(gap, 1):
         assert session.record is not None, "only a named subscription has removed filters"
         notify_online(session.record, gap_notice(option))
 

@@ -22,12 +22,12 @@ class DropReason(StrEnum):
     The value names the counter in ``Metrics``. The name, in lower case, is the ``reason`` label of
     the Prometheus metric.
 
-    A message counts once for each subscriber that misses it, with these exceptions:
+    A message that is stored as a dead letter is not dropped. Any other message counts once for each
+    subscriber that misses it, with these exceptions:
 
     - A message that is deleted from disk as expired, superseded or by retention counts once for all
       subscribers together, unless ``receipts`` covers its topic.
-    - A range of damaged messages counts as a single drop, as does the unread backlog that an
-      UNSUBSCRIBE discards.
+    - A range of damaged messages counts as a single drop.
     - A message of a deleted backlog that is superseded before its receipt counts for both reasons.
     - For a very large lost backlog, the recorded size and the drop counter are estimates.
     """
@@ -49,7 +49,7 @@ class DropReason(StrEnum):
     NEVER_ACKNOWLEDGED = "undeliverable"
     """The message reached ``max_delivery_attempts``."""
     REJECTED = "dropped_rejected"
-    """An MQTT 5 subscriber answered with an error reason code, or the program called ``reject``."""
+    """An MQTT 5 subscriber answered with an error reason code."""
     PUBLISH_DENIED = "dropped_publish_denied"
     """A denied will, or a refused PUBLISH whose sender cannot be told (MQTT 3.1.1, or QoS 0)."""
     SESSION_RESET = "dropped_session_reset"
@@ -63,7 +63,7 @@ class DropReason(StrEnum):
     DAMAGED = "dropped_damaged"
     """The message is damaged on disk."""
     SINK_FAILED = "dropped_sink_failed"
-    """A webhook, bridge or handler gave up on the message."""
+    """The message was a dead letter, which ``max_dead_letters`` or ``max_dead_bytes`` deleted."""
 
 
 @dataclass(slots=True)
@@ -106,6 +106,7 @@ class Metrics:
     refused_quota: Messages of MQTT 5 publishers that were refused with 0x97.
     feeds: Subscriptions that read the history from the client's own position.
     feeds_refused: Such subscriptions that were refused.
+    session_dead: Messages of sessions and groups that became dead letters.
     dead_letters_deleted: Dead letters that exceeded max_dead_letters or max_dead_bytes.
     gaps: Gaps in the history that were skipped (``on_history_pruned: skip``).
     verified: Sessions whose replay reached the end of the history.
@@ -142,6 +143,7 @@ class Metrics:
     too_large: int = 0
     superseded: int = 0
     undeliverable: int = 0
+    session_dead: int = 0
     dead_letters_deleted: int = 0
     feeds: int = 0
     feeds_refused: int = 0

@@ -44,6 +44,8 @@ class ProblemKind(StrEnum):
     """The session of a handler or inline subscription has a backlog that no code reads."""
     FILTER_UNMATCHED = "filter_unmatched"
     """A sink, bridge or inline subscription gets messages only for a filter that was replaced."""
+    PARKED = "parked"
+    """An edit of a sink or bridge has left messages behind, which will be deleted at a deadline."""
     LOCKED_OUT = "locked_out"
     """The client is offline, and its last CONNECT was refused."""
     HANDLER_REJECTS = "handler_rejects"
@@ -103,6 +105,7 @@ NOTED_KINDS: Final = (
     ProblemKind.CRASHES,
     ProblemKind.TOPICS_REJECTED,
     ProblemKind.FILTER_UNMATCHED,
+    ProblemKind.PARKED,
     *INLINE_KINDS,
 )
 """The problems whose text comes from the code that detects them."""

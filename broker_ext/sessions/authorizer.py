@@ -23,6 +23,7 @@ from collections.abc import Awaitable, Coroutine
 from typing import Final, NamedTuple
 
 from broker_ext.delivery.ledger import PAST, InFlightMessage
+from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.backoff import UndecidedTopics
 from broker_ext.sessions.client import ENDED
 from broker_ext.sessions.denials import UNDECIDED_MAX, Denials, denied_of
@@ -216,6 +217,8 @@ class Authorizer:
         is_own_backlog = inflight.owner is not None and not inflight.group_name
         if is_own_backlog and 0 < entry.offset <= self._queued_through:
             client.parts.losses.warn_of_denial(client.id, entry.topic)
+            if inflight.qos:
+                client.parts.losses.dropped(client.id, DropReason.FORBIDDEN)
         self._denials.forbid(inflight, entry)
 
     def end(self) -> None:

@@ -43,7 +43,8 @@ class SinkRecord(Record):
         """
         self.incarnation = os.urandom(INCARNATION_BYTES)
         owner = client_id, self.incarnation, client_id
-        return await acquire(self._router, *owner, clean=reset is not None, why=reset)
+        why = reset or Cause("expired", 0, "expired", 0)  # a removed sink may be back too late
+        return await acquire(self._router, *owner, clean=reset is not None, why=why)
 
     def collect(self) -> None:
         """Move the cursor and enqueue what was taken, with the open batch."""

@@ -481,13 +481,14 @@ LOST_IN_FLIGHT_MAX: Final = 128
 class LostBacklog(NamedTuple):
     """Messages that a consumer will never receive.
 
-    kind: "reset", "skipped", "expired", "forgotten" or "denied".
+    kind: "reset", "skipped", "expired", "forgotten", "denied", or "dropped" for single messages.
     code: 409, 410 or 0.
     reason: a stable name, such as that of the limit that was exceeded.
     after: the loss begins above this offset.
     through: the loss ends with this offset.
     messages: how many messages were lost; 0 means none, or that it is not known.
-    filters: (filter, from_offset) each. The store keeps the first 100, within 4 KiB.
+    filters: (filter, from_offset) each. The store keeps the first 100, within 4 KiB. A deleted
+        group also has its shared subscription here, because its ``client_id`` is random.
     publishers: (client id, messages, bytes) of those that had published most before the loss.
     taken_through: up to this offset, only the messages in ``in_flight`` are lost. The others were
         settled.
@@ -536,5 +537,6 @@ class LostBacklog(NamedTuple):
 
     @property
     def is_requested(self) -> bool:
-        """Whether a client or an operator asked for the deletion, for example with Clean Start."""
-        return self.kind == "forgotten"
+        """Whether the loss follows from what a client or an operator asked for, such as a clean
+        start, a session in memory or an ACL rule. Such a loss can be routine."""
+        return self.kind in {"forgotten", "dropped"}

@@ -1,20 +1,28 @@
-// Lost backlogs, and dropped messages by reason.
+// Parked and lost backlogs, and dropped messages by reason.
 
 import { count, plural, time } from "./format.js";
-import { html, Name } from "./markup.js";
+import { html, Name, Sentence } from "./markup.js";
 import { ClientName } from "./problems.js";
 import { Missing } from "./shards.js";
 import { useSorting } from "./table.js";
 
-export const cause = ({ kind, code, reason, is_certain }) => (
-  `${is_certain === false ? "possible loss, " : ""}${kind === reason ? kind : `${kind}: ${code || ""} ${reason}`}`
+// A shard with an older release sends no cause.
+export const cause = ({ reason, cause: text = reason, times, is_certain }) => (
+  `${is_certain === false ? "possible loss, " : ""}${text}${times ? ` (${count(times)} times)` : ""}`
 );
 
 /** The clients that had published the most when a limit deleted a backlog. */
 export const Culprits = ({ publishers = [] }) => publishers.length > 0 && html`
   <p class="soft">Heaviest publishers: ${publishers.map((one, i) => html`${i > 0 && ", "}<${ClientName} id=${one.client_id} />`)}</p>`;
 
-export function Losses({ recent, dropped, missing_shards }) {
+/** The backlogs that nothing delivers. */
+const Parked = ({ parked }) => parked.map(({ kind, name, messages, deadline_ms, advice }) => html`
+  <p>
+    <strong class="warning">At risk: ${plural(messages, "message")} of ${kind} <${Name} text=${name} />${deadline_ms > 0 && `, deleted at ${time(deadline_ms)}`}.</strong>
+    ${" "}<${Sentence} text=${advice} />
+  </p>`);
+
+export function Losses({ recent, parked = [], dropped, missing_shards }) {
   const { head, sorted } = useSorting([
     { title: "Subscriber", by: (one) => one.client_id },
     { title: "When", by: (one) => one.at_ms },
@@ -22,10 +30,11 @@ export function Losses({ recent, dropped, missing_shards }) {
     { title: "Cause", by: cause },
   ]);
   const reasons = Object.entries(dropped).filter(([, messages]) => messages > 0);
-  return (recent.length > 0 || reasons.length > 0 || missing_shards) && html`
+  return (recent.length > 0 || parked.length > 0 || reasons.length > 0 || missing_shards) && html`
     <section aria-labelledby="losses">
       <h2 id="losses">Losses</h2>
       <${Missing} shards=${missing_shards} />
+      <${Parked} parked=${parked} />
       ${reasons.length > 0 && html`
         <p class="counts">
           <span class="soft">Dropped since the start</span>

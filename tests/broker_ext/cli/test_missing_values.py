@@ -17,9 +17,13 @@ from typer.testing import CliRunner
 
 from broker_ext.admin.catalog import ON_NODE, ON_SHARD
 from broker_ext.cli import app
+from broker_ext.config.bridges import BRIDGE_PREFIX
 from broker_ext.config.data_directory import DATA_VARIABLE
+from broker_ext.history.followers import expire_unconfigured
+from broker_ext.history.record import acquire
 from broker_ext.history.resume import is_blank
 from storage import open_store
+from storage.api import SINK_PREFIX, Subscribe, Subscription
 from storage.encryption.keys import add_key
 from storage.maintenance.backup import back_up
 from tests.broker_ext.admin.control_socket import controlled
@@ -107,6 +111,8 @@ COMMANDS = [
         LETTERS,
         {("--queue", MISSING): LETTERS},
     ),
+    Use("outbox discard", {"--sink": "gone", **LIVE}, {"session \0sink/gone"}),
+    Use("outbox discard", {"--bridge": "gone", **LIVE}, {"session \0bridge/gone"}),
     Use("passwd --delete", {"FILE": "live/passwd", "USER": "bob"}, {"user bob"}),
     Use("passwd --generate", {"FILE": "live/passwd", "USER": "bob"}, {"user bob"}),
     Use("keygen", {"FILE": "keys"}, {"file keys"}),
@@ -135,7 +141,7 @@ COMMANDS = [
 HARMLESS_COMMANDS = {
     *("demo", "docs", "reload", "top", "health", "problems", "events", "history", "figures"),
     *("sessions", "session", "groups", "trace", "replay"),
-    *("outbox backlog", "outbox dead-letters", "outbox show", "outbox audit"),
+    *("outbox backlog", "outbox dead-letters", "outbox show", "outbox audit", "outbox parked"),
 }
 
 # In a request, "" is the anonymous user, and null is the same as a missing key.
@@ -174,6 +180,8 @@ ROUTES = [
         LETTERS,
         same("queue", [EMPTY, MISSING], LETTERS),
     ),
+    Use("outbox_discard", {"sink": "gone"}, {"session \0sink/gone"}),
+    Use("outbox_discard", {"bridge": "gone"}, {"session \0bridge/gone"}),
     Use("user_add", {"user": "carol"}, set()),
     Use("user_change", {"user": "bob"}, {"user bob"}),
     Use("user_delete", {"user": "bob"}, {"user bob"}),
@@ -187,7 +195,7 @@ HARMLESS_ROUTES = {
     *("reload", "events", "figures", "history", "hour", "groups", "losses", "trace", "bridges"),
     *("message_show", "retained", "retained_show", "rekey_progress", "reload_dry_run"),
     *("replay", "replay_progress", "replay_cancel", "user_changed", "group_backlogs"),
-    *("outbox_backlog", "outbox_dead_letters", "outbox_show", "outbox_audit"),
+    *("outbox_backlog", "outbox_dead_letters", "outbox_show", "outbox_audit", "outbox_parked"),
     *("shards", "shard_catch_up", "cluster", "cluster_catch_up"),
 }
 
@@ -298,6 +306,13 @@ async def site(tmp_path, monkeypatch):
         for topic in (b"r/1", b"r/2"):
             await broker.core.router.retain_and_wait(topic, b"old", 1)
             await dead_letter(broker, topic)
+        for prefix in (SINK_PREFIX, BRIDGE_PREFIX):  # as if removed from the configuration
+            await acquire(broker.core.router, prefix + b"gone", bytes(16), b"")
+            record = (await broker.snapshot(prefix + b"gone")).consumer
+            await broker.core.committer.apply(
+                Subscribe(record.id, bytes(16), (Subscription(b"t", 1, 0),))
+            )
+            await expire_unconfigured(broker.core.router, prefix, ())
         await online.quiet()
         broker.clock.advance(ms=5000)
         async with admin_listener_of(broker, live) as operator, controlled(broker, live):

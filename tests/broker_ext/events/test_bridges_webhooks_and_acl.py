@@ -36,7 +36,7 @@ async def test_a_bridge_gets_receipts_and_its_lost_session_is_an_event(files, re
         end = await remote.accept()
         first, second = await end.next(Publish), await end.next(Publish)
         end.send(Puback(first.packet_id), Puback(second.packet_id, Reason.NOT_AUTHORIZED))
-        await until(lambda: edge.core.metrics.dropped_rejected)
+        await until(lambda: edge.core.bridges.bridges[0].metrics.dead)
         assert await receipts(edge) == [
             ("$bridge/up", b"1", "delivered"),
             ("$bridge/up", b"2", "rejected"),

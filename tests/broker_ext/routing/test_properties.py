@@ -337,7 +337,8 @@ async def test_a_message_over_the_clients_maximum_packet_size_is_not_sent(
     got = await client.publishes(3)
     assert [p.payload for p in got] == [b"small"] * 3
     await client.quiet()
-    assert broker.core.metrics.too_large == 6
+    metrics = broker.core.metrics
+    assert (metrics.too_large, metrics.session_dead) == ((6, 0) if clean else (2, 4))
     if not clean:
         await broker.turns(lambda: broker.is_idle(b"s"))
         assert await broker.unsettled(b"s") == []

@@ -294,7 +294,7 @@ async def test_a_message_that_is_never_acknowledged_is_a_dead_letter(
     assert await client.payloads(1) == [b"b"]
     await client.quiet()
     assert await dead_letters(limited_broker) == [(POISON, Failure.UNDELIVERABLE, 3)]
-    assert limited_broker.core.metrics.undeliverable == 1
+    assert limited_broker.core.metrics.session_dead == 1
     assert "entry 2 was not acknowledged in 3 attempts" in caplog.text
     assert "poison" not in caplog.text
     assert await limited_broker.unsettled(b"dev") == []

@@ -147,13 +147,13 @@ async def test_unacknowledged_messages_of_a_clean_session_are_counted_as_dropped
     assert broker.core.metrics.dropped_session_ended == 2
 
 
-async def test_the_backlog_of_a_filter_that_is_unsubscribed_counts_as_one_drop(broker):
+async def test_the_backlog_of_a_filter_that_is_unsubscribed_is_counted(broker):
     client = await broker.subscriber(b"c", b"t", b"idle")
     broker.session(b"c").subscriber.window.limit = 1
     await (await broker.connect(clean=True)).deliver(b"t", b"1", b"2", b"3")
     await client.publishes(1, ack=False)
     await client.unsubscribe(b"t", b"idle")
-    assert broker.core.metrics.dropped_session_ended == 1
+    assert broker.core.metrics.dropped_session_ended == 2
 
 
 @pytest.mark.promise("P9")

@@ -64,7 +64,7 @@ async def test_dead_letter_on_makes_a_status_the_fault_of_the_message():
             await publish(broker, b"unknown device", b"known device")
             await done(broker, 1)
             await until(lambda: sink(broker).metrics.dead)
-            assert broker.core.router.metrics.dropped_sink_failed == 1
+            assert broker.core.router.metrics.dropped_sink_failed == 0
             assert not sink(broker).trouble
 
 

@@ -182,7 +182,7 @@ async def test_a_group_s_dead_letter_names_the_shared_subscription() -> None:
         await worker.publishes(1, ack=False)
         await worker.cut()
         await (await broker.connect(b"worker")).quiet()
-        await broker.turns(lambda: broker.core.metrics.undeliverable)
+        await broker.turns(lambda: broker.core.metrics.session_dead)
         assert await destinations() == ["$share/g/a"] * 2
         await broker.connect(b"worker", clean=True)
         await broker.turns(lambda: not broker.core.groups.groups)

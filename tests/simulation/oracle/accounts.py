@@ -20,6 +20,7 @@ COUNTERS = {
     **dict.fromkeys(("unsubscribed", "last member"), SESSIONS),
 }
 """The reason of a receipt or of a counter -> the sum that it belongs to."""
+DEAD_LETTERS = ("too_large", "never_acknowledged")
 OF_FEEDS = ("expired", "forbidden", SESSIONS)
 """The sums that may count a message from the history, each time that a follower reads it."""
 NEVER_COMES = {"lost", "expired", "superseded", "dead letter"}
@@ -81,8 +82,6 @@ class _Counters:
             most.update(self._most(message))
             if self._receipts and message.sent > started:
                 least.update(self._least(message))
-        removed = {one for takers in self._outcomes.takers.values() for one in takers}
-        most[SESSIONS] += sum(one.removed < answer.at for one in removed)  # see LOWER_BOUNDS
         arrivals = (
             one for links in evidence.links.values() for link in links for one in link.arrivals
         )
@@ -116,11 +115,17 @@ class _Counters:
             reason = receipt.fields.get("reason")
             if receipt.at > self._answer.since or reason not in COUNTERS:
                 continue
-            is_unread = reason == "unsubscribed" or (
-                COUNTERS[reason] == SESSIONS and receipt.fields["client_id"] not in certain
-            )
-            if not self._evidence.grants(manual.LOWER_BOUNDS if is_unread else None):
+            client = receipt.fields["client_id"]
+            if reason in DEAD_LETTERS and self._may_be_stored(message, client):
+                continue
+            if COUNTERS[reason] != SESSIONS or client in certain:
                 yield COUNTERS[reason]
+
+    def _may_be_stored(self, message, client):
+        """Whether a message that was given up may be a dead letter, which is not dropped."""
+        has_group = any(one.group for one in self._outcomes.takers[message])
+        is_stored = has_group or any(link.expiry_s for link in self._evidence.links[client])
+        return is_stored and self._evidence.grants(manual.DEAD_LETTER_IS_KEPT)
 
     def _most(self, message):
         """Yield a counter's name once for each time that it may have counted the message."""

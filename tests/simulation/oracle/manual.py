@@ -118,10 +118,8 @@ WILL_EARLY = cite("will early", "mqtt", "It is published at once, before the new
 WILL_SUPERSEDED = cite("will superseded", "mqtt", "its topic has a newer retained message.")
 
 # Why the accounts differ
-LOWER_BOUNDS = cite(
-    "lower bound",
-    "broker_ext/metrics/counters.py",
-    "counts as a single drop, as does the unread backlog",
+DEAD_LETTER_IS_KEPT = cite(
+    "dead letter is not counted", "metrics", "does not count as dropped until"
 )
 BOTH_REASONS = cite(
     "counted for both reasons", "broker_ext/metrics/counters.py", "counts for both reasons"

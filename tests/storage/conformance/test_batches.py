@@ -18,6 +18,7 @@ from storage.api import (
     Advance,
     Batch,
     Claim,
+    ConsumerBacklog,
     Delivery,
     Detach,
     Discard,
@@ -128,7 +129,7 @@ async def test_operations_apply_in_order_and_see_each_other(db: Database) -> Non
         Discard(consumer.id, B),
         Discard(consumer.id, B),
     )
-    assert outcomes[:2] == [(True,), (False,)]
+    assert outcomes[:2] == [ConsumerBacklog()] * 2
     assert isinstance(outcomes[2], Acquired)
     assert outcomes[3:] == [Fenced(consumer.id), None, Fenced(consumer.id)]
 

@@ -148,7 +148,7 @@ async def test_members_are_counted_under_the_whole_filter(db: Database, group_id
     await member(db, b"other")
     assert counts(await db.reopen()) == {b"t": 1, SHARED: 2}
     await db.acquire(b"dev", B)
-    assert await db.do(Unsubscribe(one, B, (SHARED,))) == (True,)
+    await db.do(Unsubscribe(one, B, (SHARED,)))
     assert counts(await db.reopen()) == {b"t": 1, SHARED: 1}
 
 

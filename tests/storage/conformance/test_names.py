@@ -99,8 +99,7 @@ async def test_filters_that_look_alike_are_different_filters(
     one = await db.subscriber(b"one", names[0])
     assert counts(await db.reopen()) == dict.fromkeys(names, 1) | {names[0]: 2}
     assert {sub.filter for sub in (await db.snapshot(b"all")).subscriptions} == set(names)
-    gone = await db.do(Unsubscribe(one.id, A, names))
-    assert gone == (True, *(False for _ in names[1:]))
+    await db.do(Unsubscribe(one.id, A, names))
     assert counts(await db.reopen()) == dict.fromkeys(names, 1)
 
 

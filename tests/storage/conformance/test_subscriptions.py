@@ -117,14 +117,14 @@ async def test_unsubscribing_forgets_the_start_offset(db: Database, consumer_id:
     assert (await db.snapshot()).subscriptions == (Subscription(b"a", 1, 9),)
 
 
-async def test_unsubscribe_says_of_each_filter_whether_it_was_there(
+async def test_unsubscribe_ignores_unknown_and_repeated_filters(
     db: Database, consumer_id: int
 ) -> None:
     await subscribe(db, consumer_id, Subscription(b"a", 1, 0), Subscription(b"b", 0, 0))
     names = (b"b", b"never", b"a", b"b")
-    assert await db.do(Unsubscribe(consumer_id, A, names)) == (True, False, True, False)
+    assert not (await db.do(Unsubscribe(consumer_id, A, names))).messages
     assert (await db.snapshot()).subscriptions == ()
-    assert await db.do(Unsubscribe(consumer_id, A, ())) == ()
+    assert not (await db.do(Unsubscribe(consumer_id, A, ()))).messages
 
 
 async def test_hundreds_of_subscriptions_are_stored_and_counted(

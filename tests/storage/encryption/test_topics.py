@@ -54,7 +54,8 @@ async def test_a_running_store_is_converted_rekeyed_and_repaired_whole(files):
     await db.open()
     found = await db.snapshot(b"behind")
     owner = found.consumer.id, found.consumer.incarnation
-    assert await db.do(Unsubscribe(*owner, (found.subscriptions[0].filter,))) == (True,)
+    await db.do(Unsubscribe(*owner, (found.subscriptions[0].filter,)))
+    assert (await db.snapshot(b"behind")).subscriptions == found.subscriptions[1:]
     await db.do(Retain(message(b"state", b"")))
     assert len(await db.store.retained()) == len(before.retained) - 1
     await db.stop()

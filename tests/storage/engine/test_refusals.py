@@ -161,6 +161,6 @@ async def test_a_subscription_costs_the_same_however_many_there_are(
     await db.move(consumer, 1)
     for n in range(90):
         looked_at.clear()
-        assert await db.do(Unsubscribe(consumer.id, A, (b"f/%d" % n,))) == (True,)
+        assert not (await db.do(Unsubscribe(consumer.id, A, (b"f/%d" % n,)))).messages
         assert len(looked_at) <= 3
     await db.stop()

@@ -501,7 +501,7 @@ async def test_a_message_that_is_too_large_for_one_member_goes_to_another(broker
     await large.disconnect()
     await publisher.deliver(b"t", bytes(200), b"small")
     assert await small.payloads(1) == [b"small"]
-    assert broker.core.metrics.too_large == 1
+    assert broker.core.metrics.session_dead == 1
     await wait_until_settled(broker)
 
 
@@ -1391,7 +1391,7 @@ async def test_messages_wait_for_a_member_with_more_in_flight_than_its_receive_m
     got = await member.publishes(30)
     assert [p.packet_id for p in got[:20]] == [p.packet_id for p in left]
     assert [p.payload for p in got] == numbered(30)
-    assert broker.core.metrics.too_large == 0
+    assert broker.core.metrics.too_large == broker.core.metrics.session_dead == 0
 
 
 @pytest.mark.parametrize("withheld_max", [3, 1024])
