@@ -115,7 +115,7 @@ async def delete_parked(
     filters = tuple((one.filter, one.from_offset) for one in backlog.snapshot.subscriptions)
     about = record.client_id, why.at_ms, why.kind, why.code, why.reason
     lost = LostBacklog(*about, record.cursor, committer.head, messages, filters)
-    committer.submit(RecordLoss(lost))
+    await committer.apply(RecordLoss(lost), retry=True)
     return lost
 
 

@@ -44,6 +44,7 @@ ARGUMENTS = {
     "outbox_show": {"message_id": 1, "payload": True},
     "outbox_reissue": {"message_id": 1, "actor": "me"},
     "outbox_drop": {"message_id": 2, "actor": "me"},
+    "outbox_discard": {"sink": "gone"},
     "outbox_purge": {"done_kept_ms": 0, "dead_kept_ms": 0},
 }
 

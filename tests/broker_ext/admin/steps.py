@@ -8,7 +8,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from broker_ext.admin.metrics import exposition
 from broker_ext.admin.trace import trace
-from storage.api import Entry
+from broker_ext.history.followers import expire_unconfigured, store_filters
+from broker_ext.history.record import acquire
+from storage.api import SINK_PREFIX, Entry
 from storage.api.outbox import Failure
 from storage.commit.queues import Producer, Worker
 from tests.support.mqtt import Broker
@@ -45,3 +47,11 @@ async def traced(broker: Broker, topic: str = "", **where: int) -> dict[str, Any
 
 def outcomes(told: dict[str, Any]) -> dict[str, str]:
     return {row["client_id"]: row["outcome"] for row in told["subscribers"]}
+
+
+async def park(broker: Broker, name: bytes, topic_filter: str, prefix: bytes = SINK_PREFIX) -> None:
+    """Store a sink or bridge as if it had been removed from the configuration."""
+    router, head = broker.core.router, broker.core.committer.last
+    acquired = await acquire(router, prefix + name, bytes(16), b"")
+    await store_filters(router, acquired.snapshot, [topic_filter], begin=head, at=head)
+    await expire_unconfigured(router, prefix, ())

@@ -15,6 +15,7 @@ from storage.api.outbox import SESSIONS
 from tests.broker_ext.admin.control_socket import command, controlled
 from tests.broker_ext.admin.dashboard import opened
 from tests.broker_ext.admin.steps import outcomes, traced
+from tests.broker_ext.sessions.acl import Acl
 from tests.broker_ext.sinks.steps import publish
 from tests.support.mqtt import running
 
@@ -218,3 +219,18 @@ def test_a_day_of_drops_needs_few_records_and_loses_no_count():
         totals.store_due(DAY_MS + hours * PERIOD_MS)
     totals.add(b"meter", 2 * DAY_MS, "dropped", "queue_full", 1)
     assert (stored[-1].at_ms, totals.unstored()) == (2 * DAY_MS, [])
+
+
+async def test_the_acl_drops_a_queued_backlog_as_a_loss_but_not_live_messages(
+    durable_broker, monkeypatch
+):
+    broker, acl = durable_broker, Acl(durable_broker, monkeypatch)
+    await broker.offline_session(b"meter", b"#")
+    await acl.publish(b"cmd", b"cmd", b"cmd", b"news")
+    acl.denied = (b"cmd",)
+    client = await broker.connect(b"meter")
+    await client.publishes(1)
+    await acl.publish(b"cmd", b"news")
+    await client.publishes(1)
+    assert await dropped(broker) == {"forbidden": 4}
+    await assert_listed(broker, ("meter", 3, "forbidden"))

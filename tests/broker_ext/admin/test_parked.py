@@ -14,10 +14,11 @@ from broker_ext.admin.problems import problems
 from broker_ext.config.sinks import WebhookSettings
 from broker_ext.history.followers import UNUSED_S
 from storage.system.clock import SystemClock
+from tests.broker_ext.admin.all_shards.fleet import fleet_in, id_on
 from tests.broker_ext.admin.control_socket import command, controlled
 from tests.broker_ext.admin.dashboard import opened
-from tests.broker_ext.admin.steps import samples
-from tests.broker_ext.bridges.steps import OUT, bridged
+from tests.broker_ext.admin.steps import park, samples
+from tests.broker_ext.bridges.steps import OUT, SESSION, bridged, connected, gateway, patterns
 from tests.broker_ext.inline.programs import create
 from tests.broker_ext.sinks.steps import backlog, publish, sink
 from tests.storage.harness import BACKENDS
@@ -149,16 +150,17 @@ async def test_one_command_deletes_a_parked_backlog_and_no_other(kind, disk, tmp
 
 @each_kind
 async def test_the_commands_work_on_a_stopped_store(kind, tmp_path):
-    async with outage(kind, BACKENDS["sqlite"](tmp_path)) as (broker, _):
-        name = NAMES[kind]
+    backend = BACKENDS["sqlite"](tmp_path)
+    async with outage(kind, backend) as (broker, _):
+        name, data = NAMES[kind], backend._path
         broker.clock.advance(ms=SystemClock().now_ms() - broker.clock.now_ms())
         await remove(broker)
         await broker.stop()
-        (row,) = json.loads((await command(tmp_path, "outbox", "parked", "--json")).output)
+        (row,) = json.loads((await command(data, "outbox", "parked", "--json")).output)
         assert (row["name"], row["messages"]) == (name, 300)
-        done = await command(tmp_path, "outbox", "discard", f"--{kind}", name)
+        done = await command(data, "outbox", "discard", f"--{kind}", name)
         assert "300 message(s) are deleted" in done.output
-        assert "no messages are parked" in (await command(tmp_path, "outbox", "parked")).output
+        assert "no messages are parked" in (await command(data, "outbox", "parked")).output
         await broker.start()
         assert await lost(broker) == [(name, 300, "deleted")]
 
@@ -194,3 +196,53 @@ async def test_the_dashboard_shows_a_parked_backlog(disk, tmp_path, chromium):
             await asyncio.to_thread(page.click, "Delivery")
             for text in ("At risk: 300 messages of sink", "outbox discard --sink alerts"):
                 await asyncio.to_thread(page.shows, text, "section:has(#losses)")
+
+
+async def test_outbound_messages_without_a_pattern_are_parked_beside_the_backlog(disk):
+    async with outage("bridge", disk) as (broker, options):
+        await publish(broker, b"wanted", topic=b"alerts/b")
+        port = options["bridges"][0].addresses[0].port
+        await broker.restart(bridges=bridged(port, OUT | {"pattern": "alerts/b"}))
+        assert await parked(broker) == [("bridge", "up", 300)]
+        (row,) = await problem_rows(broker)
+        assert row["client_id"] == "$bridge/up"
+        assert "restore the pattern for 'alerts/#'" in row["text"]
+        assert await outbox_discard(broker.core, bridge="up") == {"messages": 300}
+        assert await lost(broker) == [("up (parked outbound)", 300, "deleted")]
+        await broker.restart(**options)
+        assert (await broker.store.backlog(SESSION)).messages == 1
+
+
+async def test_inbound_messages_without_a_pattern_are_parked_until_their_deadline(broker, disk):
+    async with gateway(broker, *patterns("cmd/#", direction="in"), backend=disk) as edge:
+        await connected(edge)
+        await edge.stop()
+        await publish(broker, *[b"1"] * 50, topic=b"cmd/1")
+        await edge.start(bridges=bridged(broker.port, *patterns("cmds/#", direction="in")))
+
+        async def are_parked():
+            return await parked(edge) == [("bridge", "up", 50)]
+
+        await until(are_parked)
+        await edge.core.parked.look()
+        (row,) = await problem_rows(edge)
+        assert "No inbound pattern" in row["text"]
+        assert "'cmd/#'" in row["text"]
+        edge.clock.advance(ms=UNUSED_S * 1000)
+        await edge.core._expire()
+        assert await lost(edge) == [("up (parked inbound)", 50, "parked")]
+
+
+async def test_shards_list_their_losses_and_parked_backlogs_together(tmp_path):
+    async with fleet_in(tmp_path) as fleet:
+        await park(fleet.brokers[0], b"erp", "cmd")
+        await fleet.brokers[2].offline_session(id_on(2), b"cmd")
+        for shard in (0, 2):
+            await publish(fleet.brokers[shard], b"1", b"2", topic=b"cmd")
+        await fleet.brokers[2].connect(id_on(2), clean=True)
+        (row,) = (await fleet.ask("losses"))["parked"]
+        assert [row] == await fleet.ask("outbox_parked")
+        assert await fleet.ask("outbox_discard", sink="erp") == {"messages": 2}
+        report = await fleet.ask("losses")
+        assert report["parked"] == []
+        assert {one["client_id"] for one in report["recent"]} == {"erp", id_on(2).decode()}

@@ -13,12 +13,13 @@ from tests.broker_ext.admin.all_shards.fleet import FakeShard, states_of
 from tests.broker_ext.admin.control_socket import controlled, post
 from tests.broker_ext.admin.fake_cluster import FakeCluster
 from tests.broker_ext.admin.http_api import ARGUMENTS, admin_listener_of
-from tests.broker_ext.admin.steps import dead_letter
+from tests.broker_ext.admin.steps import dead_letter, park
 from tests.broker_ext.inline.programs import add, idle
 
 
 @pytest.mark.thorough
 async def test_every_response_has_exactly_the_keys_of_its_schema(broker, tmp_path):
+    await park(broker, b"gone", "a")
     await broker.offline_session(b"offline", b"a")
     await broker.subscriber(b"online", b"a", b"$share/g/a")
     publisher = await broker.connect(b"p", clean=True)

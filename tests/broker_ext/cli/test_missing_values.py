@@ -19,16 +19,14 @@ from broker_ext.admin.catalog import ON_NODE, ON_SHARD
 from broker_ext.cli import app
 from broker_ext.config.bridges import BRIDGE_PREFIX
 from broker_ext.config.data_directory import DATA_VARIABLE
-from broker_ext.history.followers import expire_unconfigured
-from broker_ext.history.record import acquire
 from broker_ext.history.resume import is_blank
 from storage import open_store
-from storage.api import SINK_PREFIX, Subscribe, Subscription
+from storage.api import SINK_PREFIX
 from storage.encryption.keys import add_key
 from storage.maintenance.backup import back_up
 from tests.broker_ext.admin.control_socket import controlled
 from tests.broker_ext.admin.http_api import admin_listener_of
-from tests.broker_ext.admin.steps import dead_letter
+from tests.broker_ext.admin.steps import dead_letter, park
 from tests.storage.harness import BACKENDS
 from tests.support.mqtt import running
 from tests.support.processes import run
@@ -306,13 +304,8 @@ async def site(tmp_path, monkeypatch):
         for topic in (b"r/1", b"r/2"):
             await broker.core.router.retain_and_wait(topic, b"old", 1)
             await dead_letter(broker, topic)
-        for prefix in (SINK_PREFIX, BRIDGE_PREFIX):  # as if removed from the configuration
-            await acquire(broker.core.router, prefix + b"gone", bytes(16), b"")
-            record = (await broker.snapshot(prefix + b"gone")).consumer
-            await broker.core.committer.apply(
-                Subscribe(record.id, bytes(16), (Subscription(b"t", 1, 0),))
-            )
-            await expire_unconfigured(broker.core.router, prefix, ())
+        for prefix in (SINK_PREFIX, BRIDGE_PREFIX):
+            await park(broker, b"gone", "t", prefix)
         await online.quiet()
         broker.clock.advance(ms=5000)
         async with admin_listener_of(broker, live) as operator, controlled(broker, live):

@@ -20,7 +20,7 @@ from tests.broker_ext.admin.control_socket import command
 from tests.broker_ext.admin.fake_cluster import FakeCluster
 from tests.broker_ext.admin.handler_steps import Application
 from tests.broker_ext.admin.http_api import ARGUMENTS
-from tests.broker_ext.admin.steps import dead_letter, refused
+from tests.broker_ext.admin.steps import dead_letter, park, refused
 from tests.broker_ext.inline.programs import publish
 from tests.support.mqtt import running
 
@@ -337,6 +337,7 @@ def test_re_encryption_is_done_when_every_shard_is():
 
 
 async def test_every_response_has_exactly_the_keys_of_its_schema(fleet):
+    await park(fleet.brokers[0], b"gone", "a")
     for name in (b"offline", b"online"):
         await fleet.home(name).subscriber(name, b"a")
         await (await fleet.home(name).connect(clean=True)).deliver(b"a", b"1")
