@@ -11,11 +11,12 @@ from __future__ import annotations
 from math import inf
 
 from tests.simulation.machine import Disk
-from tests.simulation.networked.bridge_script import AT_EDGE, SHARED, STATE
+from tests.simulation.networked.bridge_script import AT_EDGE, IN, OUT, SHARED, STATE
 from tests.simulation.networked.remote import is_disliked
 from tests.simulation.networked.uplink import LONG_BYTES
 from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.manual import cite
+from tests.simulation.oracle.timeline import matches
 
 PACKET_OVERHEAD_BYTES = 40
 RETRY_S = 2
@@ -29,6 +30,8 @@ CLEAN_START = cite(
     "clean start", "options", "the remote broker queues nothing, and QoS 2 is at least once"
 )
 NEW_PATTERN = cite("new pattern", "bridges", "the bridge forwards the existing retained messages")
+PARKED_IN_FLIGHT = cite("parked in flight", "bridges", "that was in flight may arrive twice")
+PARKED_LATE = cite("parked", "bridges", "Messages that a pattern still matches overtake them")
 LOST_CONNACK = cite(
     "lost CONNACK", "broker_ext/bridges/README.md", "With other brokers that loss is not recorded."
 )
@@ -273,7 +276,26 @@ def excuse(bridged, finding, evidence):
     return _why_late(bridged, message)
 
 
+def _parkings(bridged, message):
+    """Return the slips after the publication of a message that leave it without a pattern."""
+    return [
+        one
+        for one in bridged.slips
+        if message.topic.startswith(one.stem)
+        and message.sent < one.end
+        and not _has_pattern(one, message.topic)
+    ]
+
+
+def _has_pattern(slip, topic):
+    return any(matches(pattern, topic) for pattern in slip.patterns)
+
+
 def _why_late(bridged, message):
+    for slip in _parkings(bridged, message):
+        is_narrow = any(_has_pattern(slip, topic) for topic in (*OUT, *IN))
+        if is_narrow and message.arrivals and message.arrivals[-1].at > slip.end:
+            return PARKED_LATE
     habits = bridged.hub_options
     if habits.get("dislikes") or (message.retain and "max_retained_messages" in habits):
         return OVERTAKEN
@@ -308,6 +330,9 @@ def _why_twice(bridged, message):
     is_split = habits.get("refused_subscribes") == 1 or habits.get("refuses_wide")
     if is_split and habits.get("sends_copies") and "/valve/" in message.topic:
         return OWN_FILTERS
+    sent_at, slips = bridged.uplink.sent_up.get(message.key, inf), _parkings(bridged, message)
+    if any(bridged.round_of(one.begin)[0] < sent_at < one.end for one in slips):
+        return PARKED_IN_FLIGHT
     why = _why_value_twice(bridged, message) if message.retain else None
     return why or _why_not_once(bridged, message)
 

@@ -22,6 +22,11 @@ KEPT = {"sensor": "up/kept", "office": "down/kept"}
 """Publisher -> a topic whose retained messages have a subscriber."""
 SPELLINGS = (["up/#"], ["up/+"], ["up/+/#"], ["up/a", "up/+"])
 """Lists of outbound patterns that all match every published topic under ``up/``."""
+SLIPS = {
+    "up/": (["pu/#"], ["up/a"], ["+/b", "pu/#"]),
+    "down/": (["dwon/#"], ["down/a"]),
+}
+"""The beginning of some patterns -> mistyped and too narrow patterns that may replace them."""
 LARGE_BYTES = 3000
 LATEST = {name: {"keep": "latest"} for name in ("state/#", "seen/#", "set/#")}
 OF_GATEWAY = {"encryption", "windows", "pacing", "retain_for"}
@@ -80,6 +85,7 @@ FEATURES = {
     "disk_faults": 0.12,
     "two_gateways": 0.3,
     "edits": 0.2,
+    "slips": 0.25,
 }
 
 
@@ -102,6 +108,7 @@ class BridgeScript:
             "disk_faults": self.disk,
             "two_gateways": self.write_at_once,
             "edits": self.edit,
+            "slips": self.slip,
         }
         self.moves = [moves[name] for name in plan.features if name in moves]
         self.traffic = [move for move in self.moves if move in list(moves.values())[:3]]
@@ -252,6 +259,21 @@ class BridgeScript:
         for _ in range(self.chance.choice([1, 1, 2])):
             self.send_up()
             self.add("operator", "edit", 0.3, patterns=self.chance.choice(SPELLINGS))
+        self.send_up()
+
+    def slip(self):
+        """Mistype a pattern while messages are queued, perhaps with a new name, and correct it."""
+        chance = self.chance
+        stem = chance.choice(sorted(SLIPS))
+        at = chance.choice(["", "", "PUBREC", "PUBLISH"])
+        self.add("operator", "cut", at=at, down_s=chance.choice([2, 5]))
+        for _ in range(chance.choice([1, 2, 3])):
+            (self.send_up if stem == "up/" else self.send_down)()
+        slips = chance.choices(SLIPS[stem], k=chance.choice([1, 1, 2]))
+        more = {"seconds": chance.choice([0.3, 3, 12]), "renames": chance.random() < 0.3}
+        self.add("operator", "slip", 0.3, stem=stem, slips=slips, **more)
+        if stem == "down/":  # the corrected pattern takes effect at the next connection
+            self.add("operator", "settle")
         self.send_up()
 
     def disk(self):

@@ -135,7 +135,7 @@ class Uplink:
     subscribes, pings: how many such packets it has seen.
     unmarked: when a retained message without DUP followed a fetch whose end the gateway missed.
     left_over: the keys of the retained messages that a cut fetch has left with their copy.
-    sent_up: the keys of the messages that the gateway has sent.
+    sent_up: the key of each message that the gateway has sent, and when it first did.
     refusals: when the hub has refused a message.
     last_lost: the sender and the kind of the last packet that it has lost.
     """
@@ -148,7 +148,7 @@ class Uplink:
         self.subscribes = self.pings = 0
         self.unmarked = []
         self.left_over = set()
-        self.sent_up = set()
+        self.sent_up = {}
         self.refusals = []
         self.last_lost = None
         self._subscribed_s = -inf
@@ -191,7 +191,7 @@ class Uplink:
         is_lost = self._trap is not None and self._trap[0] == kind
         self._follow_requests(kind)
         if (sender, kind) == ("edge", "PUBLISH"):
-            self.sent_up.add(_key_of(packet))
+            self.sent_up.setdefault(_key_of(packet), self.world.facts.tick())
         if (sender, kind) == ("hub", "PUBLISH") and packet[0] & 1:
             self._follow_value(packet)
         if sender == "hub" and kind in ("PUBACK", "PUBREC") and _body(packet)[2:3] >= b"\x80":
