@@ -2,7 +2,7 @@
 
 A gateway has a backlog for ``meter/#``. It is started with that pattern, with a slip, and with the
 corrected pattern, and is killed after each of the first two starts. At the last start its hub is
-reachable. Each start shows the time until the gateway answers a CONNECT, and its CPU time until then.
+reachable. Each start shows the time until the gateway answers a CONNECT, and the CPU time.
 """
 
 from __future__ import annotations

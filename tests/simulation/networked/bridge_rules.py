@@ -293,7 +293,7 @@ def _has_pattern(slip, topic):
 
 def _why_late(bridged, message):
     for slip in _parkings(bridged, message):
-        is_narrow = any(_has_pattern(slip, topic) for topic in (*OUT, *IN))
+        is_narrow = any(_has_pattern(slip, one) for one in OUT + IN if one.startswith(slip.stem))
         if is_narrow and message.arrivals and message.arrivals[-1].at > slip.end:
             return PARKED_LATE
     habits = bridged.hub_options
