@@ -1,4 +1,4 @@
-"""Finds the lines of an ACL file that are valid, but probably allow more than their author meant.
+"""Finds the lines of an ACL file that Mosquitto accepts, but that seem not to do what they say.
 
 Each such line can also be intended: `site/Hall A/door` looks like two topic filters. The comment
 AS_WRITTEN above the line says so, and Mosquitto can still read the file.
@@ -7,60 +7,171 @@ AS_WRITTEN above the line says so, and Mosquitto can still read the file.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
-from typing import Final
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
+from typing import Final, NamedTuple
+
+from storage.topics.filters import intersection
 
 AS_WRITTEN: Final = "# as written"
+CONFIRMATION: Final = re.compile(r"#\s*as\s+written\.?$", re.IGNORECASE)
 
+
+class AclLine(NamedTuple):
+    """A line that is neither blank nor a comment.
+
+    is_confirmed: AS_WRITTEN stands above the line.
+    follows_gap: a blank line or another comment stands above the line.
+    """
+
+    number: int
+    text: str
+    is_confirmed: bool = False
+    follows_gap: bool = False
+
+
+class Doubt(NamedTuple):
+    """What seems to be wrong with a line, and the cure.
+
+    is_refused: the line may allow more than it says. Any other doubt causes only a warning.
+    """
+
+    text: str
+    is_refused: bool = True
+
+
+_NO_EFFECT: Final = "the line would have no effect: "
 _DENY: Final = r"(topic|pattern)\s+deny\s+"
+_RESTRICTING: Final = r"(user|(topic|pattern)\s+deny)"
+"""Begins a line that allows more if it is misread. Other lines then only allow less."""
+QUOTE: Final = r"[\"'`\u2018-\u201e]"
+
 _DOUBTS: Final = {
-    _DENY + r".*(\*(/|$)|(?<=[\s/])\*)": "* is no wildcard: write + or #",
-    r"(topic|pattern)\s+(deny\s+(read|write|readwrite)|(read|write|readwrite)\s+deny)\s": (
+    r".*\s(?i:#\s*as\s+written)": Doubt(f"put `{AS_WRITTEN}` on a line of its own, above the line"),
+    r"topic\s+deny\s+(.*/)?%[uc](/|$)": Doubt(
+        _NO_EFFECT + "write the name itself, because only `pattern` lines replace %u and %c"
+    ),
+    _RESTRICTING + r"\s+\S.*\s(#(?!\d+$)|//|;)": Doubt(  # "Pump #3" is a name
+        _NO_EFFECT + "put the comment on a line of its own"
+    ),
+    _RESTRICTING + rf"\s+{QUOTE}.*{QUOTE}$": Doubt(_NO_EFFECT + "remove the quotes"),
+    _RESTRICTING + "$": Doubt(_NO_EFFECT + "add the name or the topic filter"),
+    _DENY + r".*(\*(/|$)|(?<=[\s/])\*)": Doubt("* is no wildcard: write + or #"),
+    r"(topic|pattern)\s+(deny\s+(read|write|readwrite)|(read|write|readwrite)\s+deny)\s": Doubt(
         "`deny` covers reading and writing: write only `deny` and the filter"
     ),
-    _DENY + r".*(/.*[\s,;].*/|[,;]$)": (
+    _DENY + r".*(/.*[\s,;].*/|[,;]$)": Doubt(
         "the rest of the line is one topic filter: give each its own line"
     ),
-    _DENY + r"(.*/)?(%[UC]|\$\{\w+\})(/|$)": (
+    _DENY + r"(.*/)?(%[UC]|\$\{\w+\})(/|$)": Doubt(
         "only %u and %c are replaced: write them in a `pattern` line"
     ),
-    r"(topic|pattern)\s+deny\S": "the line grants a topic: put a space after `deny`",
-    r"user\s+(.*[:;]$|[^=]*,[^=]*$|\*$)": "the rest of the line is one name: write only the name",
-}
-_DOUBTS_UNDER_A_USER: Final = _DOUBTS | {
-    r"pattern\s+deny\s(?!.*%[uc])": (
-        "`pattern deny` does not limit what a `topic` line allows: write `topic deny` below each "
-        "user that it should limit"
+    r"(topic|pattern)\s+deny\S": Doubt("the line grants a topic: put a space after `deny`"),
+    r"user\s+(.*[:;]$|[^=]*,[^=]*$|\*$)": Doubt(
+        "the rest of the line is one name: write only the name"
     ),
-    r"pattern\s+(?!.*%[uc])": (
-        "a `pattern` line applies to every user: write `topic` for this user alone, or move the "
-        "line above the first `user` line"
+    r"topic\s.*%(u|c(?![0-9a-fA-F]))": Doubt(  # %c3 is an escape of a URL
+        "a `topic` line matches %u and %c only literally: write the name itself, or write "
+        "`pattern` to apply the line to every user",
+        is_refused=False,
     ),
 }
-_NAMING_PATTERN: Final = re.compile(r"pattern\s.*%[uc]")
+"""The doubts about the text of a line. The first match counts."""
+_OVERRULED: Final = Doubt(
+    "`pattern deny` does not limit what a `topic` line allows: write `topic deny` below each user "
+    "that it should limit"
+)
+_FOR_EVERYBODY: Final = Doubt(
+    "a `pattern` line applies to every user: write `topic` for this user alone, or put a blank "
+    "line above it"
+)
+
+_RESTRICTS: Final = re.compile(_RESTRICTING + r"(\s|$)")
+_ORDINARY_INVISIBLE: Final = re.compile(
+    r"\t|(?<=[^\0-\x7f])[\u200c\u200d]"
+    r"|(?<=\S)(?<!user|deny|read)(?<!topic|write)(?<!pattern)\u3000+(?=\S)"
+)
+"""A tab separates words. The two joiners belong to the spelling of Persian, Hindi and emoji, and
+Japanese names have a wide space inside, but not after a keyword."""
+_RULE: Final = re.compile(r"(topic|pattern)\s+(?:(read|write|readwrite|deny)\s+)?(.*)")
+_NAMING_LEVEL: Final = re.compile(r"[^/]*%[uc][^/]*")
 
 
-def doubtful_lines(lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str]]:
-    """Yield the number of each doubtful line, and the doubt with its cure.
+def acl_lines(numbered: Iterable[tuple[int, str]]) -> list[AclLine]:
+    """Describe the numbered lines of a file, which have no other comments than confirmations."""
+    lines = []
+    previous_number, is_confirmed, follows_gap = 0, False, False
+    for number, text in numbered:
+        follows_gap |= number > previous_number + 1
+        previous_number = number
+        if CONFIRMATION.match(text):
+            is_confirmed = True
+        else:
+            lines.append(AclLine(number, text, is_confirmed, follows_gap))
+            is_confirmed = follows_gap = False
+    return lines
 
-    lines: the numbered lines of a file, without other comments than AS_WRITTEN.
+
+def doubtful_lines(lines: Sequence[AclLine]) -> Iterator[tuple[AclLine, Doubt]]:
+    """Yield each doubtful line that is not confirmed, with one doubt. A refusal comes first."""
+    misplaced = dict(_among_users(lines))
+    for line in lines:
+        found = [*doubts_about(line.text), *filter(None, [misplaced.get(line.number)])]
+        if found and not line.is_confirmed:
+            yield line, max(found, key=lambda doubt: doubt.is_refused)
+
+
+def doubts_about(text: str) -> Iterator[Doubt]:
+    """Yield the doubts about a line, wherever the line stands."""
+    if invisible := _first_invisible(text):
+        character = f"the invisible character U+{ord(invisible):04X}"
+        if any(_RESTRICTS.match(text.replace(invisible, seen)) for seen in ("", " ")):
+            yield Doubt(f"{_NO_EFFECT}retype it without {character}")
+        else:
+            yield Doubt(f"{character} is read like a letter: retype the line", is_refused=False)
+    yield from (doubt for slip, doubt in _DOUBTS.items() if re.match(slip, text))
+
+
+def _first_invisible(text: str) -> str:
+    """Return a character such as a no-break space, as pasted from a web page, or else ""."""
+    if text.isprintable():
+        return ""
+    return next((one for one in _ORDINARY_INVISIBLE.sub("", text) if not one.isprintable()), "")
+
+
+def _among_users(lines: Sequence[AclLine]) -> Iterator[tuple[int, Doubt]]:
+    """Yield the number and the doubt of each pattern that seems to be meant for one user.
+
+    A pattern after a gap ends the lines of a user, unless it is a denial that limits no pattern.
     """
-    previous, previous_number, is_under_user = "", 0, False
-    for number, line in lines:
-        # Mosquitto's usual layout ends with a separate section for the patterns of all devices
-        begins_section = number > previous_number + 1 and _NAMING_PATTERN.match(line)
-        is_under_user = line.startswith("user") or (is_under_user and not begins_section)
-        doubts = _DOUBTS_UNDER_A_USER if is_under_user else _DOUBTS
-        doubt = next((text for slip, text in doubts.items() if re.match(slip, line)), "")
-        if doubt and previous != AS_WRITTEN:
-            yield number, f"{doubt}, or put the line `{AS_WRITTEN}` above it if you intend that"
-        previous, previous_number = line, number
+
+    @cache
+    def grants(keyword: str) -> set[bytes]:
+        rules = filter(None, (_RULE.match(line.text) for line in lines))
+        granted = (rule[3] for rule in rules if rule[1] == keyword and rule[2] != "deny")
+        return {_NAMING_LEVEL.sub("+", name).encode() for name in granted}
+
+    def is_granted(name: str, keyword: str) -> bool:
+        return any(intersection(name.encode(), one) is not None for one in grants(keyword))
+
+    is_under_user = False
+    for line in lines:
+        is_under_user |= line.text.startswith("user")
+        rule = _RULE.match(line.text) if is_under_user else None
+        if rule is None or rule[1] != "pattern":
+            continue
+        access, name = rule[2], rule[3]
+        is_for_all = bool(_NAMING_LEVEL.search(name)) or (access, name) == ("deny", "#")
+        if line.follows_gap and (is_for_all or access != "deny" or is_granted(name, "pattern")):
+            is_under_user = False
+        elif not is_for_all and (access != "deny" or is_granted(name, "topic")):
+            yield line.number, _OVERRULED if access == "deny" else _FOR_EVERYBODY
 
 
 def confirmed(text: str) -> str:
     """Return the text of a generated ACL file, with AS_WRITTEN above each doubtful line."""
     lines = dict(enumerate(text.split("\n"), start=1))
     rules = [(n, line.strip()) for n, line in lines.items() if line.strip()[:1] not in ("", "#")]
-    for number, _ in doubtful_lines(rules):
-        lines[number] = f"{AS_WRITTEN}\n{lines[number]}"
+    for line, _ in doubtful_lines(acl_lines(rules)):
+        lines[line.number] = f"{AS_WRITTEN}\n{lines[line.number]}"
     return "\n".join(lines.values())

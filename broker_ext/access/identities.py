@@ -10,8 +10,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from broker_ext.access.acl_doubts import AS_WRITTEN
-from broker_ext.config.text_files import read_lines
+from broker_ext.access.acl_doubts import AS_WRITTEN, CONFIRMATION, QUOTE
+from broker_ext.config.text_files import describe_faults, read_lines
 
 log = logging.getLogger("amqtt_durable.access")
 
@@ -23,7 +23,7 @@ LISTED_MAX: Final = 100
 
 _FOREIGN_PATTERN: Final = re.compile(r"%[^u]|[{<].*[}>]|\$\w|^\^|\$$|[#?]|\+$|\[.*\]|,\s|\\")
 _COMMENT: Final = re.compile(r"\s#")
-_LIST_SYNTAX: Final = re.compile(r"""^(["'`\u2018-\u201e]|- )|[,;]$""")
+_LIST_SYNTAX: Final = re.compile(rf"^({QUOTE}|- )|[,;]$")
 _MORE_THAN_A_NAME: Final = re.compile(r"^[^=]*[\s,;][^=]*$|^[^:=]+:(?!//)[^:]*$|#\D|\$\{")
 """Several names, a remark, user:password or a variable, but no subject, URI or MAC address."""
 
@@ -77,23 +77,26 @@ class DeniedUsersFile:
 
 
 def read_denied_users(file: Path) -> dict[bytes, int]:
-    """Return the user name and number of each line. Raises ValueError with file and line.
+    """Return the user name and number of each line. Raises ValueError, which names all bad lines.
 
     A line that looks like CSV or YAML is an error, because that line would silently deny nobody.
     """
-    users = {}
+    users, faults = {}, {}
     for number, line in read_lines(file, has_trailing_comments=True):
         name = _COMMENT.split(line)[0].strip()
-        if not name.isprintable() or _LIST_SYNTAX.search(name):
-            expected = "one user name, without quotes, separators or invisible characters"
-            raise ValueError(f"{file}:{number}: expected {expected}")
-        if _MORE_THAN_A_NAME.search(name) and not line.endswith(AS_WRITTEN):
-            raise ValueError(
-                f"{file}:{number}: the whole line is one user name: write each name alone on its "
-                f"line, or end the line with ` {AS_WRITTEN}` if you intend that"
-            )
         if name:
             users[name.encode()] = number
+        if CONFIRMATION.search(line, len(name)):
+            continue
+        if not name.isprintable() or _LIST_SYNTAX.search(name):
+            faults[number] = (
+                "expected one user name, without quotes, separators or invisible characters"
+            )
+        elif _MORE_THAN_A_NAME.search(name):
+            faults[number] = "the whole line is one user name: write each name alone on its line"
+    if faults:
+        hint = f"if you intend a name, end its line with ` {AS_WRITTEN}`"
+        raise ValueError(f"{describe_faults(file, faults)}; {hint}")
     return users
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -15,6 +16,8 @@ import webencodings
 
 FILE_BYTES_MAX: Final = 64 << 20
 """About 500,000 lines of a password file."""
+NAMED_LINES_MAX: Final = 100
+"""How many lines with the same fault a refusal names."""
 BLANKS: Final = " \t\ufeff"
 """Files that were concatenated have byte order marks in the middle."""
 
@@ -81,18 +84,32 @@ def _decoded(file: Path) -> str:
 
 
 def read_lines(
-    file: Path, *, has_trailing_comments: bool = False, kept_comment: str | None = None
+    file: Path, *, has_trailing_comments: bool = False, kept_comment: re.Pattern[str] | None = None
 ) -> Iterator[tuple[int, str]]:
     """Yield number and text of each line that is neither blank nor a comment.
 
     has_trailing_comments: whether " #" may begin a comment. The lines keep that part, which may
         fail ``is_text``.
-    kept_comment: a comment line that is yielded, too.
+    kept_comment: matches the comment lines that are yielded, too.
     Raises ValueError.
     """
     for number, raw in enumerate(_LINE_END.split(_decoded(file)), start=1):
         line = raw.strip(BLANKS)
-        if line == kept_comment or (line and not line.startswith("#")):
+        if (line and not line.startswith("#")) or (kept_comment and kept_comment.match(line)):
             if not is_text(re.split(r"\s#", line)[0] if has_trailing_comments else line):
                 raise _not_utf8(file, number)
             yield number, line
+
+
+def describe_faults(file: Path, faults: dict[int, str]) -> str:
+    """Describe the faults of a file, which are given by line number. Each text appears once."""
+    numbers: defaultdict[str, list[int]] = defaultdict(list)
+    for number, text in sorted(faults.items()):
+        numbers[text].append(number)
+    parts = []
+    for text, (first, *others) in numbers.items():
+        named = ", ".join(map(str, others[:NAMED_LINES_MAX]))
+        if len(others) > NAMED_LINES_MAX:
+            named += f" and {len(others) - NAMED_LINES_MAX:,} more"
+        parts.append(f"{file}:{first}: {text}" + (f" (also in line {named})" if named else ""))
+    return "; ".join(parts)

@@ -81,6 +81,24 @@ def overlap(one: bytes, other: bytes) -> bool:
     return True
 
 
+def intersection(one: bytes, other: bytes) -> bytes | None:
+    """Return the filter of the topics that match both filters, or None if no topic does.
+
+    >>> intersection(b"site/+/temp", b"site/7/#")
+    b'site/7/temp'
+    """
+    if one.startswith(b"$") != other.startswith(b"$") or not overlap(one, other):
+        return None
+    ours, theirs = one.split(b"/"), other.split(b"/")
+    common: list[bytes] = []
+    for at, (our, their) in enumerate(zip_longest(ours, theirs)):
+        if b"#" in (our, their):
+            common += theirs[at:] if our == b"#" else ours[at:]
+            break
+        common.append(their if our == b"+" else our)
+    return b"/".join(common) or None  # "+" and "/#" share only the empty topic, which is invalid
+
+
 PAIRS_MAX: Final = 4096
 """With more pairs of wildcard filters than this, ``Filters.may_overlap`` assumes an overlap."""
 

@@ -86,7 +86,7 @@ def test_a_nul_in_a_comment_or_a_password_file_is_no_error():
 @pytest.mark.parametrize("code", [0xA0, 0xAD, 0x2009, 0x200B, 0x200E, 0x202F, 0x3000, 0xFEFF, 0xC])
 @pytest.mark.parametrize("line", ["topic deny{}vault/#", "pattern\tdeny {}vault/#", "user {}bob"])
 def test_an_invisible_character_in_a_restricting_line_is_refused(line, code):
-    with pytest.raises(ValueError, match=f"^acl:3: .* the invisible character U\\+{code:04X}$"):
+    with pytest.raises(ValueError, match=f"^acl:3: .* the invisible character U\\+{code:04X};"):
         read_acl(write("acl", "topic #\n\n" + line.format(chr(code))))
 
 

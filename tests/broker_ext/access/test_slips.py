@@ -71,11 +71,10 @@ async def test_health_warns_while_a_changed_file_cannot_be_loaded():
         "topic denysecret/#",
         "user alice,bob",
         "user *",
-        "user alice\n\npattern #",
         "user alice\ntopic a\npattern read b",
         "user alice\npattern a/%u\npattern read b",
-        "user alice\ntopic a\n\npattern readwrite #",
-        "user alice\ntopic a\n# her camera\npattern read camera/#",
+        "user alice\ntopic a/#\n\npattern deny a/b",
+        "user alice\ntopic #\nuser bob\ntopic b\npattern deny a",
     ],
 )
 def test_a_doubtful_line_is_refused_unless_it_is_confirmed(lines):
