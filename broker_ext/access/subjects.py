@@ -1,4 +1,4 @@
-"""The subject of a certificate, as `openssl x509 -nameopt RFC2253` prints it.
+"""Reads a certificate's key, its end, and its subject as `openssl x509 -nameopt RFC2253` prints it.
 
 Mosquitto's user names have this form, so ACLs and stored sessions depend on each character of it.
 The form of the cryptography package differs: in the names of attributes, in the order within a
@@ -7,7 +7,7 @@ multi-valued RDN, and in escapes. That package also refuses some names that Open
 
     Certificate     SEQUENCE { TBSCertificate, ... }
     TBSCertificate  SEQUENCE { [0] version OPTIONAL, serial, algorithm, issuer, validity,
-                               subject, ... }
+                               subject, key, ... }
     subject         SEQUENCE OF SET OF SEQUENCE { OBJECT IDENTIFIER, value }
 """
 
@@ -15,9 +15,15 @@ from __future__ import annotations
 
 import ssl
 from contextlib import suppress
+from datetime import datetime
 from typing import Final, NamedTuple
 
 _VERSION_TAG: Final = 0xA0
+_VALIDITY: Final = 3
+_SUBJECT: Final = 4
+_KEY: Final = 5
+"""Places in the result of ``_fields``."""
+_UTC_TIME: Final = 0x17
 _CONSTRUCTED: Final = 0x20
 _OCTET_STRING: Final = 0x04
 _UTF8_STRING: Final = 0x0C
@@ -53,12 +59,34 @@ class _Element(NamedTuple):
 def subject_of(der: bytes) -> str:
     """Return the subject of a certificate. Raises ValueError if the certificate is not DER."""
     try:
-        (certificate,) = _elements(der)
-        fields = _elements(_elements(certificate.content)[0].content)
-        subject = fields[5 if fields[0].tag == _VERSION_TAG else 4]
+        subject = _fields(der)[_SUBJECT]
         return ",".join(_rdn(rdn) for rdn in reversed(_elements(subject.content)))
     except (IndexError, ValueError):
         raise ValueError("the subject of the client certificate cannot be read") from None
+
+
+def name_and_key(der: bytes) -> tuple[str, bytes]:
+    """Return what identifies a CA, also after its certificate is renewed."""
+    with suppress(IndexError, ValueError):
+        return subject_of(der), _fields(der)[_KEY].encoded
+    return "", der
+
+
+def end_of(der: bytes) -> datetime:
+    """Return when a certificate expires. Raises ValueError if the certificate is not DER."""
+    try:
+        _, end = _elements(_fields(der)[_VALIDITY].content)
+        year = "%y" if end.tag == _UTC_TIME else "%Y"
+        return datetime.strptime(end.content.decode(), f"{year}%m%d%H%M%S%z")
+    except (IndexError, ValueError):
+        raise ValueError("the dates of the client certificate cannot be read") from None
+
+
+def _fields(der: bytes) -> list[_Element]:
+    """Return the fields of a TBSCertificate, from the serial on. Raises IndexError, ValueError."""
+    (certificate,) = _elements(der)
+    fields = _elements(_elements(certificate.content)[0].content)
+    return fields[1:] if fields[0].tag == _VERSION_TAG else fields
 
 
 def with_utf8_names(der: bytes) -> bytes:
