@@ -44,7 +44,7 @@ async def monitored(folder, monkeypatch, **settings):
     """Yield a broker with its admin API, and with the surroundings that its checks look at."""
     require("promtool")
     site = SimpleNamespace(is_listening=True, keys=[], validities=[], is_failing=False)
-    site.is_outdated = False
+    site.is_outdated, site.checks_left = False, 0
     site.disk = SimpleNamespace(total=10**12, free=10**11)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: site.disk)
     async with running(**settings) as site.broker:
@@ -57,6 +57,7 @@ async def monitored(folder, monkeypatch, **settings):
             validities,
             has_failing_access_server=lambda: site.is_failing,
             has_outdated_files=lambda: asyncio.sleep(0, site.is_outdated),
+            password_checks_left=lambda: site.checks_left,
         )
         operations = Operations(core, validities=validities)
         listener = AdminListener(operations, checks, AdminSettings(bind="127.0.0.1:0"), folder, ())
@@ -81,6 +82,7 @@ CHECKS = {
     "handlers": ("ProgramAbsent", "program.absent|without their program|program is not running"),
     "acl": ("FleetIsShutOut", "fleet denied|ACL denies"),
     "access": ("HealthCheckWarns", "access file cannot be loaded"),
+    "passwords": ("HealthCheckWarns", "2,000 password check"),
     "restarts": ("ProcessKeepsCrashing", "crashes|keeps crashing"),
     "logins": ("HealthCheckWarns", "login check has failed"),
     "topics": ("HealthCheckWarns", "access server fails"),
@@ -101,6 +103,8 @@ async def upset(site, check):
         case "listeners" | "topics" | "access":
             site.is_outdated = check == "access"
             site.is_listening, site.is_failing = check != "listeners", check == "topics"
+        case "passwords":
+            site.checks_left = 2000
         case "store":
             core.committer.is_nearly_full = True
             core.committer.note_space = lambda **_: None

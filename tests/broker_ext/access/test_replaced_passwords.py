@@ -1,5 +1,6 @@
 """A replaced password disconnects its clients. A new hash of the same password does not."""
 
+import asyncio
 import threading
 from pathlib import Path
 
@@ -7,9 +8,12 @@ import pytest
 from pwdlib.hashers.argon2 import Argon2Hasher
 
 from broker_ext.access.hashes import Hashes, quick_hash
+from broker_ext.admin.client import readiness
+from broker_ext.cli.reload import reload
 from broker_ext.wire import Disconnect, Reason
-from tests.broker_ext.access.deployment import FILE_AUTH, deployed, users, write
+from tests.broker_ext.access.deployment import FILE_AUTH, TCP, deployed, users, write
 from tests.broker_ext.admin.control_socket import ask
+from tests.support.waiting import until
 
 ACCESS = {"password_file": "passwd"}
 FILE_PLUGIN = {"broker_ext.PasswordFilePlugin": {"password_file": "passwd"}}
@@ -93,3 +97,37 @@ async def test_slow_hashes_delay_no_other_revocation_and_are_verified_after_the_
         await assert_revoked(bob)
         await broker.reload()
         await alice.quiet()
+
+
+async def test_reload_and_health_say_how_many_checks_remain(monkeypatch, capsys, caplog):
+    async def reported():
+        checks = (await asyncio.to_thread(readiness, Path("data")))["checks"]
+        return [(one["state"], one["reason"][:19]) for one in checks if one["name"] == "passwords"]
+
+    may_finish, verify = threading.Event(), Hashes.verify_other
+    monkeypatch.setattr(Hashes, "verify_other", lambda *given: may_finish.wait() and verify(*given))
+    monkeypatch.setattr("broker_ext.plugin.service.SLOW_HASHES_S", 0.05)
+    write("others", users("dave"))
+    access = ACCESS | {"listeners": {"other": {"password_file": "others"}}}
+    async with deployed({"default": TCP, "other": TCP}, access) as broker:
+        alice, bob = [await broker.login(user, version=5) for user in (b"alice", b"bob")]
+        carol, dave = await broker.login(b"carol"), await broker.login(b"dave", "other", version=5)
+        write("passwd", f"alice:{slow_hash('new')}\nbob:{slow_hash('new')}\n" + users("carol"))
+        write("others", f"dave:{slow_hash('new')}\n")
+        try:
+            await asyncio.to_thread(reload, Path("data"))
+            assert (await ask(Path("data"), "reload"))["password_checks"] == 3
+            assert "3 password check(s) remain" in capsys.readouterr().out
+            assert "3 password check(s) remain" in caplog.text
+            assert await reported() == [("warning", "3 password check(s)")]
+        finally:
+            may_finish.set()
+        for client in (alice, bob, dave):
+            await assert_revoked(client)
+        await carol.quiet()
+        await until(
+            lambda: (
+                not any(file.checks_left for file in broker.plugin._service._access.password_files)
+            )
+        )
+        assert await reported() == []
