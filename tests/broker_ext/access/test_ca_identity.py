@@ -62,14 +62,21 @@ async def test_an_older_ca_of_the_same_name_revokes_only_its_own_serial(key):
     old.revoke("lost")
     openssl(f"req -x509 {key} -nodes -subj /CN=ca -keyout new.key -out new.crt")
     by_openssl("device", "new")
-    write("extensions", "authorityKeyIdentifier=keyid")
     serial = certificate("lost").serial_number
-    signing = f"-CA new.crt -CAkey new.key -set_serial {serial} -extfile extensions"
-    openssl(f"x509 -req -in device.csr {signing} -out device.crt")
-    write("both.crt", read("ca.crt") + read("new.crt"))
-    listeners = {"default": TLS | {"cafile": "both.crt"}, "other": TCP | {"cafile": "ca.crt"}}
-    async with deployed(listeners, OTHER_HAS_THE_CRL) as broker:
-        assert await broker.admits(None, tls=client_context("device"))
+    openssl(
+        f"x509 -req -in device.csr -CA new.crt -CAkey new.key -set_serial {serial} -out device.crt"
+    )
+    Authority("partners")
+    for name in ("ca", "new"):  # OpenSSL cannot choose between two CAs without key identifiers
+        write(f"{name}.pem", read(f"{name}.crt") + read("partners.crt"))
+    listeners = {
+        "default": TLS | {"cafile": "ca.pem"},
+        "other": TCP,
+        "new": TCP | {"cafile": "new.pem"},
+    }
+    access = {"listeners": OTHER_HAS_THE_CRL["listeners"] | {"new": MTLS}}
+    async with deployed(listeners, access) as broker:
+        assert await broker.admits(None, "new", tls=client_context("device"))
         assert "certificate revoked" in await refusal(broker, lost)
 
 
