@@ -193,3 +193,11 @@ def test_a_password_in_the_user_name_is_not_repeated(file, words):
     assert done.exit_code == 1
     assert "'carol:...'" in done.output
     assert "SECRET" not in done.output
+
+
+@pytest.mark.parametrize("arguments", [("--generate", "a"), ("a",)])
+def test_only_a_new_file_is_announced(tmp_path, arguments):
+    file = tmp_path / "mistyped"
+    first, second = (passwd(file, *arguments) for _ in range(2))
+    assert first.stderr == f"created the new password file {file}\n"
+    assert (second.exit_code, "created" in second.stderr) == (0, False)
