@@ -5,7 +5,6 @@ import datetime as dt
 import socket
 from contextlib import suppress
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -119,7 +118,7 @@ async def test_an_expired_certificate_cannot_resume_its_tls_session(ca, version,
         session, _ = await asyncio.to_thread(connect, broker.port())
         session, is_resumed = await asyncio.to_thread(connect, broker.port(), session)
         assert is_resumed
-        later = SimpleNamespace(now=lambda zone: dt.datetime.now(zone) + 2 * DAY)
-        monkeypatch.setattr("broker_ext.access.tls.datetime", later)
+        later_ms = certificate("device").not_valid_after_utc.timestamp() * 1000 + 1
+        monkeypatch.setattr(type(broker.core.clock), "wall_ms", lambda _: int(later_ms))
         assert await asyncio.to_thread(connect, broker.port(), session) is None
         assert "has expired" in (await broker.event("handshake_failed")).about["reason"]

@@ -33,7 +33,7 @@ def verifies(file: Path, user: str, password: str) -> bool:
 
 @pytest.mark.thorough
 def test_a_user_is_added_changed_and_deleted_and_the_rest_stays(file: Path) -> None:
-    assert passwd(file, "alice").output == f"alice is added to {file}\n"
+    assert passwd(file, "alice").stdout == f"alice is added to {file}\n"
     assert file.stat().st_mode & 0o777 == 0o600
     file.write_text(f"# people\nbob:{HASH}\n" + file.read_text())
     assert passwd(file, "alice", typed="another one\r\n").output == (
