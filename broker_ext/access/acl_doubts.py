@@ -113,11 +113,16 @@ def acl_lines(numbered: Iterable[tuple[int, str]]) -> list[AclLine]:
 
 
 def doubtful_lines(lines: Sequence[AclLine]) -> Iterator[tuple[AclLine, Doubt]]:
-    """Yield each doubtful line that is not confirmed, with one doubt. A refusal comes first."""
+    """Yield each doubtful line that is not confirmed, with one doubt. A refusal comes first.
+
+    The confirmation of a visible doubt does not also cover an invisible character.
+    """
     misplaced = dict(_among_users(lines))
     for line in lines:
         found = [*doubts_about(line.text), *filter(None, [misplaced.get(line.number)])]
-        if found and not line.is_confirmed:
+        if line.is_confirmed:
+            found = found[:1] if len(found) > 1 and _first_invisible(line.text) else []
+        if found:
             yield line, max(found, key=lambda doubt: doubt.is_refused)
 
 

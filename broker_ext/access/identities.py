@@ -26,6 +26,8 @@ _COMMENT: Final = re.compile(r"\s#")
 _LIST_SYNTAX: Final = re.compile(rf"^({QUOTE}|- )|[,;]$")
 _MORE_THAN_A_NAME: Final = re.compile(r"^[^=]*[\s,;][^=]*$|^[^:=]+:(?!//)[^:]*$|#\D|\$\{")
 """Several names, a remark, user:password or a variable, but no subject, URI or MAC address."""
+_EXPECTED: Final = "expected one user name, without quotes, separators or invisible characters"
+_CONFIRM: Final = f"or end the line with ` {AS_WRITTEN}` if you intend that"
 
 
 class DeniedUsersFile:
@@ -86,17 +88,18 @@ def read_denied_users(file: Path) -> dict[bytes, int]:
         name = _COMMENT.split(line)[0].strip()
         if name:
             users[name.encode()] = number
-        if CONFIRMATION.search(line, len(name)):
-            continue
-        if not name.isprintable() or _LIST_SYNTAX.search(name):
+        is_confirmed = CONFIRMATION.search(line, len(name))
+        is_foreign, is_more = _LIST_SYNTAX.search(name), _MORE_THAN_A_NAME.search(name)
+        if not name.isprintable() and (is_foreign or is_more):  # a confirmation may predate that
+            faults[number] = _EXPECTED
+        elif not is_confirmed and (is_foreign or not name.isprintable()):
+            faults[number] = f"{_EXPECTED}, {_CONFIRM}"
+        elif not is_confirmed and is_more:
             faults[number] = (
-                "expected one user name, without quotes, separators or invisible characters"
+                f"the whole line is one user name: write each name alone on its line, {_CONFIRM}"
             )
-        elif _MORE_THAN_A_NAME.search(name):
-            faults[number] = "the whole line is one user name: write each name alone on its line"
     if faults:
-        hint = f"if you intend a name, end its line with ` {AS_WRITTEN}`"
-        raise ValueError(f"{describe_faults(file, faults)}; {hint}")
+        raise ValueError(describe_faults(file, faults))
     return users
 
 

@@ -86,6 +86,13 @@ def test_the_comment_at_the_end_of_a_line_is_sent_above_the_line(line):
     assert "on a line of its own, above the line" in refusal(f"{USERS}{line} # as written")
 
 
+def test_the_comment_for_a_space_does_not_cover_a_pasted_no_break_space():
+    said = refusal(USERS + "# as written\ntopic deny site/Hall\xa0A/door")
+    assert said.endswith("retype it without the invisible character U+00A0")
+    with pytest.raises(ValueError, match=r"^denied:1: .* invisible characters$"):
+        read_denied_users(write("denied", "Pump\xa03  # as written"))
+
+
 def test_an_invalid_line_is_not_offered_the_comment():
     said = refusal(USERS + "topic deny a/# # private")
     assert said == "acl:6: the line would have no effect: put the comment on a line of its own"
@@ -119,7 +126,7 @@ def test_a_placeholder_in_a_topic_line_gets_a_warning(line, caplog):
 
 def test_all_doubtful_denied_users_are_named_and_can_be_confirmed():
     names = ["Pump 3", "'t Hooft", "می\u200cشود", "Pump 4"]
-    with pytest.raises(ValueError, match=r"^denied:1: .* line 4\); denied:2: .* line 3\); if"):
+    with pytest.raises(ValueError, match=r"^denied:1: .* line 4\); denied:2: .* line 3\)$"):
         read_denied_users(write("denied", "\n".join(names)))
     text = "".join(f"{name}  # As Written\n" for name in names)
     assert list(read_denied_users(write("denied", text))) == [name.encode() for name in names]
