@@ -20,10 +20,9 @@ from collections.abc import Collection, Iterator
 from itertools import product
 from typing import NamedTuple, TypeAlias
 
-from broker_ext.bridges.topics import intersection
 from storage.api import Subscription
 from storage.engine.owed import began
-from storage.topics.filters import covers
+from storage.topics.filters import covers, intersection
 
 Positions: TypeAlias = dict[bytes, Subscription]
 

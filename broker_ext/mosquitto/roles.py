@@ -12,7 +12,7 @@ agree. Where a restriction cannot be expressed, the file allows more, and the ca
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import product, zip_longest
+from itertools import product
 from typing import Final, NamedTuple, TypeVar
 
 from broker_ext.access.acl import BRIDGE_STATE
@@ -27,7 +27,7 @@ from broker_ext.mosquitto.dynsec import (
     DynsecUser,
     RoleRule,
 )
-from storage.topics.filters import covers, is_wild, unshared
+from storage.topics.filters import covers, intersection, is_wild, unshared
 
 T = TypeVar("T")
 
@@ -311,24 +311,8 @@ def _overlaps(topic: str, others: Iterable[str]) -> bool:
 
 
 def _intersection(one: str, other: str) -> str:
-    """Return the filter of the topics that match both filters, or "" if there are none.
-
-    >>> _intersection("a/+/#", "+/b")
-    'a/b'
-    """
-    if one.startswith("$") != other.startswith("$"):
-        return ""
-    ones, others = one.split("/"), other.split("/")
-    levels: list[str] = []
-    for at, (level, other_level) in enumerate(zip_longest(ones, others)):
-        if "#" in (level, other_level):
-            return "/".join(levels + (others if level == "#" else ones)[at:])
-        if None in (level, other_level) or (
-            level != other_level and "+" not in (level, other_level)
-        ):
-            return ""
-        levels.append(other_level if level == "+" else level)
-    return "/".join(levels)
+    """Return ``intersection`` as text, or "" if no topic matches both filters."""
+    return (intersection(one.encode(), other.encode()) or b"").decode()
 
 
 def _widest(topics: list[str]) -> list[str]:
