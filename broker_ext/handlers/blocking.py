@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import Final
 
 from broker_ext.handlers.calls import running_call
-from broker_ext.inline.failures import LoggedSubjects
+from broker_ext.metrics.log_limits import LoggedSubjects
 from storage.system.clock import Clock
 
 log = logging.getLogger("amqtt_durable.session")
@@ -39,7 +39,7 @@ class BlockingWatch:
     """
 
     def __init__(self, clock: Clock, on_blocked: Callable[[str, str], None]) -> None:
-        self._logged = LoggedSubjects(clock)
+        self._logged = LoggedSubjects(clock.monotonic)
         self._on_blocked = on_blocked
         self._stopped: threading.Event | None = None
 

@@ -8,7 +8,7 @@ LINES_MAX lines a minute. Debug lines and the lines of amqtt's plugins have no l
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -58,6 +58,29 @@ class LogLines(logging.Filter):
         if record.exc_info:
             traceback = record.exc_text or _formatter.formatException(record.exc_info)
             record.exc_text = "\n".join("  " + _escaped(line) for line in traceback.splitlines())
+        return True
+
+
+class LoggedSubjects:
+    """Allows one log line for each subject in a period, and LINES_MAX lines in total.
+
+    now_s: reads a monotonic clock.
+    """
+
+    def __init__(self, now_s: Callable[[], float], period_s: float = PERIOD_S) -> None:
+        self._now_s = now_s
+        self._period_s = period_s
+        self._logged_s: dict[Hashable, float] = {}
+        """When each subject was logged, oldest first."""
+
+    def may_log(self, *subject: Hashable) -> bool:
+        """Return whether a line about this subject may be logged now, and count that line."""
+        now_s, logged_s = self._now_s(), self._logged_s
+        while logged_s and logged_s[oldest := next(iter(logged_s))] <= now_s - self._period_s:
+            del logged_s[oldest]
+        if subject in logged_s or len(logged_s) >= LINES_MAX:
+            return False
+        logged_s[subject] = now_s
         return True
 
 

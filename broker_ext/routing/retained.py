@@ -17,6 +17,7 @@ from heapq import heapify, heappop, heappush
 from typing import Final
 
 from broker_ext.metrics.counters import DropReason, Metrics
+from broker_ext.metrics.log_limits import LoggedSubjects
 from broker_ext.routing.options import options_of
 from broker_ext.routing.topics import LOOKS_MAX, TopicTree
 from storage.api import Entry, Outcome, Retain, RetainedDue, Store, Subscription
@@ -108,7 +109,9 @@ class RetainedStore:
         self.newest = self.base
         """Number of the newest message."""
         self._deadlines: list[tuple[int, bytes]] = []  # a heap, which may include replaced messages
-        self._next_warning_s = -math.inf
+        # An operator who has disabled retained messages needs no reminder.
+        period_s = WARNING_INTERVAL_S if messages_max else math.inf
+        self._warned = LoggedSubjects(committer.clock.monotonic, period_s)
         self._behind_previews: dict[bytes, Entry | None] = {}
         """The stored message of each topic that currently has a ``preview``."""
         self._uncommitted_deletions: dict[bytes, Retain] = {}
@@ -306,11 +309,8 @@ class RetainedStore:
             self.last_full_ms = self.committer.clock.now_ms()
             if origin and self.on_full is not None:
                 self.on_full(origin, topic)
-        now_s = self.committer.clock.monotonic()
-        if now_s < self._next_warning_s:
+        if not self._warned.may_log():
             return
-        # An operator who has disabled retained messages needs no reminder.
-        self._next_warning_s = now_s + WARNING_INTERVAL_S if self.messages_max else math.inf
         log.warning(
             "the limit of retained messages is reached (%d messages, %d bytes): new ones are "
             "refused with MQTT 5, and otherwise delivered but not retained; raise "
