@@ -22,7 +22,9 @@ Heartbeats and records both count, and a broker writes every second. An owner th
 then loses its leadership.
 """
 GONE_HEARTBEATS: Final = 300
-"""How long a node that is silent is remembered."""
+"""How long the other nodes still reckon with a silent node."""
+MISSED_HEARTBEATS: Final = 432_000
+"""How long operators are told of a node that has died. This is one day."""
 RESTART_HEARTBEATS: Final = 50
 """How long a node may be silent while its supervisor restarts it after a crash."""
 NODES_MAX: Final = 100
@@ -169,6 +171,16 @@ class PeerNodes:
             if name != self._name
             and node.silent < GONE_HEARTBEATS
             and (node.heartbeat.trouble or not node.heartbeat.leaves)
+        ]
+
+    def missed(self) -> list[Node]:
+        """Return the nodes that ended without a normal stop, and that ``near`` no longer lists."""
+        return [
+            node
+            for name, node in self._nodes.items()
+            if name != self._name
+            and GONE_HEARTBEATS <= node.silent < MISSED_HEARTBEATS
+            and not node.heartbeat.leaves
         ]
 
     def older_than(self, store_format: int) -> list[str]:
