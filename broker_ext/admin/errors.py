@@ -4,6 +4,7 @@ CannotOperate           the text is one line that says what failed and what to d
 +-- NoBroker            no broker is running on the data directory
 +-- NoAnswer            a broker is running, but does not answer
 +-- OperationRefused    the broker refuses the operation
+    +-- Unanswered      a shard has got the request, and has not answered
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from typing import Final
 
 CONTINUE_AT: Final = "; the search has run out of time, and can continue at "
 """In the refusal of an unfinished search, this text precedes the date that was reached."""
+MAY_BE_DONE: Final = "it may have been carried out"
+"""What an operator is told of a change whose response is missing."""
 
 
 class CannotOperate(Exception):
@@ -35,6 +38,10 @@ class OperationRefused(CannotOperate):
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
         self.code = code
+
+
+class Unanswered(OperationRefused):
+    """A shard has not answered a request that it may have received."""
 
 
 def continuation_of(refusal: OperationRefused) -> str:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import heapq
 from collections import defaultdict
+from collections.abc import Iterator
 from dataclasses import fields
 from typing import Final, cast
 
@@ -16,7 +17,7 @@ from broker_ext.admin.event_text import event_row
 from broker_ext.admin.losses import history_full_ms
 from broker_ext.broker import Broker
 from broker_ext.metrics.counters import Sample
-from broker_ext.metrics.events import LEVELS, Event, text_of
+from broker_ext.metrics.events import LEVELS, Event, clientless_source, text_of
 from broker_ext.routing.retained import RetainedQueue
 from broker_ext.sessions.groups.group import Group
 from broker_ext.wire import valid_filter
@@ -136,11 +137,11 @@ def _newest_of_each_client(found: list[Event], most: int) -> tuple[list[Event], 
 
     Returns the kept events and each client's count of omitted events, keyed by the number of the
     client's oldest kept event. Events without a client id, such as failed TLS handshakes, are
-    grouped by kind.
+    grouped by kind, and by their sink, bridge, node or process.
     """
-    by_source: defaultdict[tuple[str, str], list[Event]] = defaultdict(list)
+    by_source: defaultdict[str, list[Event]] = defaultdict(list)
     for event in found:
-        by_source[event.client_id, "" if event.client_id else event.kind].append(event)
+        by_source[event.client_id or clientless_source(event)].append(event)
     kept = [event for own in by_source.values() for event in own[-most:]]
     omitted = {own[-most].number: len(own) - most for own in by_source.values() if len(own) > most}
     return sorted(kept, key=lambda event: event.number), omitted
@@ -177,16 +178,16 @@ async def _backlog(broker: Broker, group: Group) -> int:
 
 
 async def retained(
-    broker: Broker, *, topic_filter: str = "#", after: str = "", limit: int = 100
+    broker: Broker, *, topic_filter: str | None = None, after: str = "", limit: int = 100
 ) -> responses.RetainedPage:
-    """List the retained messages that match a filter."""
-    name = name_of(topic_filter)
-    if not valid_filter(name):
-        raise OperationRefused(400, f"{topic_filter!r} is not a valid topic filter")
+    """List the retained messages.
+
+    topic_filter: Only matching topics are listed. As in MQTT, "#" does not match a topic that
+        begins with "$".
+    """
     limit = min(max(limit, 1), PAGE_MAX)
-    due = RetainedDue(0, broker.retained.newest, name_of(after))
     rows: list[responses.RetainedRow] = []
-    for message in broker.retained.match(RetainedQueue(Subscription(name, 0, 0), due)):
+    for message in _retained_after(broker, topic_filter, name_of(after)):
         if message is None:
             await asyncio.sleep(0)  # let other tasks run during a long search
             continue
@@ -194,6 +195,18 @@ async def retained(
             return {"retained": rows, "next": rows[-1]["topic"]}
         rows.append(retained_row(message))
     return {"retained": rows, "next": ""}
+
+
+def _retained_after(
+    broker: Broker, topic_filter: str | None, after: bytes
+) -> Iterator[Entry | None]:
+    """Iterate over retained messages as ``RetainedStore.match`` does. Raises OperationRefused."""
+    store = broker.retained
+    if topic_filter is None:
+        return (one for one in store.after(after) if store.get(one.topic))  # not expired
+    if not valid_filter(name := name_of(topic_filter)):
+        raise OperationRefused(400, f"{topic_filter!r} is not a valid topic filter")
+    return store.match(RetainedQueue(Subscription(name, 0, 0), RetainedDue(0, store.newest, after)))
 
 
 def retained_row(message: Entry) -> responses.RetainedRow:

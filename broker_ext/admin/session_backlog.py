@@ -1,4 +1,4 @@
-"""Finds the topics in a session's backlog, for the operation ``session``.
+"""Finds the topics in a persistent session's backlog, and counts a clean session's backlog.
 
 The history is read from the session's cursor, in the same way as for delivery. ``Store.backlog``
 counts the total size of a backlog.
@@ -11,11 +11,23 @@ from typing import Final
 
 from broker_ext.broker import Broker
 from broker_ext.history.reader import Reader
-from storage.api import Snapshot
+from broker_ext.sessions.session import Session
+from storage.api import RECEIVED, Snapshot
 from storage.engine.owed import at_cursor
 
 READ_MAX: Final = 10_000
 """Reading stops after about this many queued messages."""
+
+
+def clean_backlog(session: Session) -> int:
+    """Count the queued and in-flight messages that a clean session loses when it ends.
+
+    The deliveries of a shared subscription return to their group, and are not counted.
+    """
+    window = session.subscriber.window
+    own = (one for one in window.inflights.values() if one.owner is None)
+    qos0 = (one for one in window.ready if not one.qos and one.entry is not None)
+    return sum(not one.state & RECEIVED for one in own) + sum(1 for _ in qos0)
 
 
 async def queued_topics(broker: Broker, snapshot: Snapshot) -> dict[bytes, list[int]]:

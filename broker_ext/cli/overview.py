@@ -100,15 +100,20 @@ def retained(
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """List retained messages, or delete them."""
+    """List retained messages, or delete them.
+
+    Without FILTER, all are listed. The filter '#' omits the topics that begin with $.
+    """
     if not delete:
-        which = {"topic_filter": topic_filter or "#"}
+        which = {"topic_filter": topic_filter} if topic_filter else {}
         listing(
             data, "retained", RETAINED, _retained, limit=limit or 1000, as_json=as_json, **which
         )
         return
     if not topic_filter:
-        raise typer.BadParameter("--delete needs a FILTER; use '#' to delete all retained messages")
+        raise typer.BadParameter(
+            "--delete needs a FILTER; '#' matches all topics without a leading $"
+        )
     found = pages(data, "retained", limit or NO_LIMIT, topic_filter=topic_filter)
     topics = [one["topic"] for one in found["retained"]]
     deleted = sum(call(data, "retained_delete", topic=topic)["deleted"] for topic in topics)

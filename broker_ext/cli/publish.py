@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import math
 import os
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -16,6 +16,13 @@ from broker_ext.cli.printing import print_json
 from broker_ext.config.data_directory import DEFAULT_DATA
 
 app = typer.Typer()
+
+NOT_QUEUED: Final = {
+    True: "not queued for any offline session",
+    False: "not queued: no online client subscribes to the topic, "
+    "and no offline session with QoS 1 or 2",
+}
+"""By ``has_subscribers``. Only the store knows the QoS 0 subscriptions of offline sessions."""
 
 
 @app.command()
@@ -78,10 +85,9 @@ def publish(  # noqa: PLR0913 - each is an option
         typer.echo("published")
     elif result["offset"]:
         typer.echo(f"published, and stored at offset {result['offset']}")
-    elif result["has_subscribers"]:
-        typer.echo("published, but not queued for any offline session")
     else:
-        typer.echo("published, but no subscription matches the topic")
+        typer.echo(f"published, but {NOT_QUEUED[result['has_subscribers']]}")
+        typer.echo("nothing is queued for a QoS 0 subscription")
     if (retained := result.get("retained")) == "absent":
         typer.echo("the topic had no retained message to delete")
     elif retained:

@@ -33,7 +33,14 @@ _LIVE: Final = b"GET /health/live HTTP/1.0\r\n\r\n"
 
 
 class Unreachable(CannotOperate):
-    """A shard gives no answer. The text says why, and does not name the shard."""
+    """A shard gives no answer. The text says why, and does not name the shard.
+
+    was_asked: Whether the request may have reached the shard.
+    """
+
+    def __init__(self, reason: str, *, was_asked: bool = False) -> None:
+        super().__init__(reason)
+        self.was_asked = was_asked
 
 
 class ShardLink(Protocol):
@@ -65,7 +72,7 @@ class SocketLink:
                 return answer["result"]
             message = answer["error"]["message"]
         except (ValueError, LookupError, TypeError):
-            raise Unreachable("its answer is cut off") from None
+            raise Unreachable("its answer is cut off", was_asked=True) from None
         if status == HTTPStatus.MISDIRECTED_REQUEST:
             raise Unreachable(message)
         raise OperationRefused(status, message)
@@ -91,9 +98,10 @@ class SocketLink:
                     either = {exchange, self._probe()}
                     await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
                     if self._is_silent and not exchange.done():
-                        raise Unreachable(SILENT)
+                        raise Unreachable(SILENT, was_asked=True)
         except TimeoutError:
-            raise Unreachable(f"it has not answered within {ANSWER_S:.0f} s") from None
+            reason = f"it has not answered within {ANSWER_S:.0f} s"
+            raise Unreachable(reason, was_asked=True) from None
         finally:
             exchange.cancel()
             await asyncio.gather(exchange, return_exceptions=True)
@@ -133,6 +141,8 @@ class SocketLink:
             head, _, content = (await reader.read()).partition(b"\r\n\r\n")
             return int(head.split(maxsplit=2)[1]), content
         except (OSError, ValueError, IndexError):
-            raise Unreachable("it closed the connection without an answer") from None
+            raise Unreachable(
+                "it closed the connection without an answer", was_asked=True
+            ) from None
         finally:
             writer.transport.abort()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
 from broker_ext.admin.metrics import exposition
+from broker_ext.admin.operations import Operations
 from broker_ext.admin.trace import trace
 from broker_ext.history.followers import expire_unconfigured, store_filters
 from broker_ext.history.record import acquire
@@ -33,6 +35,18 @@ async def dead_letter(broker: Broker, topic: bytes) -> None:
     worker = Worker(committer, b"erp")
     (message,) = (await worker.claim()).messages
     await worker.failed(message, Failure.REJECTED)
+
+
+def delay_operation(monkeypatch, delayed: str, seconds: float) -> None:
+    """Make an admin operation take longer, after it has been carried out."""
+    answer = Operations.answer
+
+    async def slowly(self, name, *arguments):
+        response = await answer(self, name, *arguments)
+        await asyncio.sleep(seconds if name == delayed else 0)
+        return response
+
+    monkeypatch.setattr(Operations, "answer", slowly)
 
 
 async def refused(broker, client_id, **options):

@@ -79,7 +79,7 @@ def test_a_published_file_survives_a_kill(tmp_path):
     with serving(*data, "--bind", "127.0.0.1:0") as broker:
         with connect(broker, "device") as device:
             subscribe(device, b"cmd")
-        assert "no subscription matches" in run("publish", "other", "", *data).out
+        assert "no online client subscribes" in run("publish", "other", "", *data).out
         assert run("publish", "cmd", *data).code == 2
         assert run("publish", "cmd/#", "1", *data).code == 1
         ended = run("publish", "cmd", "--file", str(tmp_path / "payload"), "--expiry", "1h", *data)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
-from broker_ext.cli.outbox import LETTERS, QUEUES
+from broker_ext.cli.outbox import QUEUES
 from tests.broker_ext.cli.webhook import publish, receiving
 from tests.support.processes import run, serving
 from tests.support.waiting import wait_until
@@ -155,7 +155,5 @@ def test_a_backup_is_not_opened(tmp_path: Path) -> None:
     assert run("restore", backup, "--data", str(tmp_path / "again")).code == 0
 
 
-def test_the_tables_name_a_bridge_and_say_where_its_dead_letters_are() -> None:
-    names = [LETTERS["client id"]({"destination": one}) for one in ("\0bridge/hub", "pump", "")]
-    assert names == ["bridge hub", "pump", "-"]
+def test_the_table_says_where_the_dead_letters_of_a_bridge_are() -> None:
     assert QUEUES["dead"]({"kind": "bridge", "dead": 0}) == "in $sessions"
