@@ -4,7 +4,7 @@ CannotOperate           the text is one line that says what failed and what to d
 +-- NoBroker            no broker is running on the data directory
 +-- NoAnswer            a broker is running, but does not answer
 +-- OperationRefused    the broker refuses the operation
-    +-- Unanswered      a shard has got the request, and has not answered
+    +-- ShardUnanswered a shard has got the request, and has not answered
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class OperationRefused(CannotOperate):
         self.code = code
 
 
-class Unanswered(OperationRefused):
+class ShardUnanswered(OperationRefused):
     """A shard has not answered a request that it may have received."""
 
 

@@ -18,7 +18,7 @@ from broker_ext.admin.all_shards.shard_set import Result, ShardSet
 from broker_ext.admin.arguments import Operation, Unsigned
 from broker_ext.admin.catalog import OPERATIONS
 from broker_ext.admin.declaration import Declaration
-from broker_ext.admin.errors import MAY_BE_DONE, OperationRefused, Unanswered
+from broker_ext.admin.errors import MAY_BE_DONE, OperationRefused, ShardUnanswered
 from broker_ext.admin.operations import Caller, Signatures, error
 from storage.system.clock import Clock
 from storage.system.timeline import Timeline
@@ -102,7 +102,7 @@ class MergedOperations:
         try:
             return 200, {"result": await merged(name, self._shards, given)}
         except OperationRefused as refusal:
-            if isinstance(refusal, Unanswered) and self.by_name[name].writes:
+            if isinstance(refusal, ShardUnanswered) and self.by_name[name].writes:
                 return error(refusal.code, f"{refusal}; {MAY_BE_DONE}")
             return error(refusal.code, str(refusal))
         except Exception:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeAlias
 from broker_ext.admin.all_shards.link import ShardLink, Unreachable
 from broker_ext.admin.all_shards.paging import Bookmarks
 from broker_ext.admin.arguments import name_of
-from broker_ext.admin.errors import OperationRefused, Unanswered
+from broker_ext.admin.errors import OperationRefused, ShardUnanswered
 from broker_ext.admin.shards import check_shard
 from broker_ext.metrics.events import Events
 from broker_ext.wire.home import home_of
@@ -68,7 +68,7 @@ class ShardSet:
         try:
             return await self._links[shard].call(name, arguments)
         except Unreachable as error:
-            kind = Unanswered if error.was_asked else OperationRefused
+            kind = ShardUnanswered if error.was_asked else OperationRefused
             raise kind(503, f"shard {shard}: {error}") from None
         except OperationRefused as refusal:
             if refusal.code < HTTPStatus.INTERNAL_SERVER_ERROR:

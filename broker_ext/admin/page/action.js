@@ -1,22 +1,9 @@
 // A button that changes something in the broker.
 
 import { useState } from "./vendor/preact.js";
+import { acceptClick } from "./clicks.js";
 import { popUp } from "./dialog.js";
 import { html, Sentence } from "./markup.js";
-
-const DOUBLE_CLICK_MS = 500;
-let lastClickMs = -Infinity;
-
-/** Cancel the second click of a double click, and return whether the click counts.
-
-    The second click may hit another button, because a dialog has opened or a row has gone. So all buttons
-    share the time of the last click. That time also covers taps and keys, whose `detail` does not count up. */
-export function acceptClick(event) {
-  const isRepeat = event.detail > 1 || event.timeStamp - lastClickMs < DOUBLE_CLICK_MS;
-  lastClickMs = event.timeStamp;
-  if (isRepeat) event.preventDefault();
-  return !isRepeat;
-}
 
 const Question = ({ title, loss, verb, onConfirm }) => html`
   <form method="dialog">
@@ -31,9 +18,9 @@ const Question = ({ title, loss, verb, onConfirm }) => html`
 /** Ask in a dialog before a change that cannot be undone. See Action for the `question`. */
 export const confirmFirst = (question, verb, onConfirm) => popUp("Confirmation", html`<${Question} ...${question} verb=${verb} onConfirm=${onConfirm} />`);
 
-const Failure = ({ text }) => html`
+const Failure = ({ text, isUncertain }) => html`
   <form method="dialog">
-    <h2>The request has failed</h2>
+    <h2>${isUncertain ? "The outcome is unknown" : "The request has failed"}</h2>
     <p><${Sentence} text=${text} /></p>
     <menu><button autofocus>Close</button></menu>
   </form>`;
@@ -41,15 +28,16 @@ const Failure = ({ text }) => html`
 /** run: Makes the change.
     question: For a change that cannot be undone, a `title` that names the object, and a sentence about the `loss`.
       It may be a function that first asks the broker what would be lost. If the `scope` of that
-      question has changed by the time of the confirmation, the new question is asked. */
-export function Action({ children, run, question }) {
+      question has changed by the time of the confirmation, the new question is asked.
+    isDone: Disables the button. */
+export function Action({ children, run, question, isDone = false }) {
   const [isBusy, setIsBusy] = useState(false);
   const attempt = async (work) => {
     setIsBusy(true);
     try {
       await work();
     } catch (error) {
-      popUp("Failure", html`<${Failure} text=${error.message} />`);
+      popUp("Failure", html`<${Failure} text=${error.message} isUncertain=${error.isUncertain} />`);
     }
     setIsBusy(false);
   };
@@ -59,7 +47,7 @@ export function Action({ children, run, question }) {
     else confirmFirst(current, children, () => attempt(() => runIfConfirmed(current)));
   };
   const click = (event) => {
-    if (acceptClick(event) && !isBusy) attempt(question ? runIfConfirmed : run);
+    if (acceptClick(event) && !isBusy && !isDone) attempt(question ? runIfConfirmed : run);
   };
-  return html`<button aria-disabled=${isBusy} onClick=${click}>${children}</button>`;
+  return html`<button aria-disabled=${isBusy || isDone} onClick=${click}>${children}</button>`;
 }

@@ -2,7 +2,7 @@
 
 import { useEffect, useLayoutEffect, useState } from "./vendor/preact.js";
 import { Age } from "./age.js";
-import { ask, brokerTime, pause } from "./api.js";
+import { afterChanges, ask, brokerTime, pause } from "./api.js";
 import { count } from "./format.js";
 import { html, Sentence } from "./markup.js";
 import { Missing } from "./shards.js";
@@ -27,48 +27,54 @@ const LISTS = {
   events: { id: "number", rows: (page) => page.events.toReversed(), after: "before", next: "earlier" },
 };
 
-let refreshers = 0; // each gets an equal part of that time
+const refreshers = new Set(); // those that make requests; each gets an equal part of that time
 
-/** Call `load` at once, and again and again while the tab is visible. The longer it takes, the longer is the pause.
+/** Call `load` at once, and again and again while the tab is visible. The longer the broker works on it,
+    the longer is the pause. A change that the page makes ends the pause.
     load: Returns the value. It must make its requests with its argument, which works like `ask`.
     inputs: When one of these changes, `load` is called at once, and a result for the old inputs is ignored.
     Returns { value, loadedAt, pauseMs, failure, reload }. The last value stays through a failure. */
 export function useCurrent(load, inputs) {
   const [state, setState] = useState({});
   const [reloads, setReloads] = useState(0);
+  const reload = () => setReloads((times) => times + 1);
+  useEffect(() => afterChanges(reload), []);
   useEffect(() => {
     let isWanted = true;
     let workMs;
     const timedAsk = async (name, given) => {
       if (!isWanted) throw new Error("cancelled");
       const begun = performance.now();
-      return ask(name, given).finally(() => { workMs += Math.min(performance.now() - begun, WORK_MS_MAX); });
+      let ownMs; // without this figure from the broker, the round trip counts
+      return ask(name, given, { onWork: (ms) => { ownMs = ms; } })
+        .finally(() => { workMs += Math.min(ownMs ?? performance.now() - begun, WORK_MS_MAX); });
     };
     const refresh = async () => {
       while (isWanted) {
         workMs = 0;
+        refreshers.add(refresh);
         const outcome = await load(timedAsk).then(
           (value) => ({ value, loadedAt: brokerTime(), failure: "" }),
           (error) => ({ failure: error.message }),
         );
-        const pauseMs = Math.max(REFRESH_MS, PAUSE_FACTOR * refreshers * workMs);
+        if (workMs === 0) refreshers.delete(refresh);
+        const pauseMs = Math.max(REFRESH_MS, PAUSE_FACTOR * refreshers.size * workMs);
         if (isWanted) setState((before) => ({ ...before, ...outcome, pauseMs }));
         await pause(pauseMs);
       }
     };
-    refreshers++;
     setState((before) => ({ ...before, failure: "" }));
     refresh();
     return () => {
-      refreshers--;
+      refreshers.delete(refresh);
       isWanted = false;
     };
   }, [...inputs, reloads]);
-  return { ...state, reload: () => setReloads((times) => times + 1) };
+  return { ...state, reload };
 }
 
 /** Return the first `limit` rows of a list, whether more follow, and the last result. */
-async function firstRows(ask, operation, query, limit) {
+export async function firstRows(ask, operation, query, limit) {
   const { id, rows: rowsOf, after = "after", next = "next" } = LISTS[operation];
   const rows = new Map(); // a row that moves between two requests is returned twice
   let page;

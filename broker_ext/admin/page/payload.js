@@ -38,14 +38,16 @@ function Viewer({ operation, requests }) {
       .then((content) => isWanted && setShown(content));
     return () => { isWanted = false; };
   }, [place]);
+  // `disabled` would take the keyboard's focus away
+  const step = (label, to) => html`<button aria-disabled=${!requests[to]} onClick=${() => requests[to] && setPlace(to)}>${label}</button>`;
   return html`
     <form method="dialog" class="head"><h2>Payload</h2><button class="plain" aria-label="Close">×</button></form>
-    ${shown}
+    <div>${shown}</div>
     ${requests.length > 1 && html`
       <menu>
         <span class="soft">${place + 1} of the oldest ${count(requests.length)}</span>
-        <button disabled=${place === 0} onClick=${() => setPlace(place - 1)}>Older</button>
-        <button disabled=${place === requests.length - 1} onClick=${() => setPlace(place + 1)}>Newer</button>
+        ${step("Older", place - 1)}
+        ${step("Newer", place + 1)}
       </menu>`}`;
 }
 

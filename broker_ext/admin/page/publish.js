@@ -1,8 +1,9 @@
 // Publishes a test message.
 
 import { useState } from "./vendor/preact.js";
-import { acceptClick, confirmFirst } from "./action.js";
-import { ask } from "./api.js";
+import { confirmFirst } from "./action.js";
+import { ask, change } from "./api.js";
+import { acceptClick } from "./clicks.js";
 import { count } from "./format.js";
 import { html } from "./markup.js";
 import { deleting } from "./retained.js";
@@ -27,7 +28,8 @@ function Outcome({ topic, offset, has_subscribers, shard }) {
   if (offset > 0) {
     return html`Published, and stored at offset ${count(offset)}. <a href="#message/${encodeURIComponent(topic)}?${offset}">Trace it</a>`;
   }
-  return has_subscribers ? "Published, but not queued for any offline session." : "Published, but no subscription matches the topic.";
+  const what = has_subscribers ? "not queued for any offline session" : "not queued: no online client subscribes to the topic, and no offline session with QoS 1 or 2";
+  return `Published, but ${what}. Nothing is queued for a QoS 0 subscription.`;
 }
 
 export function Publish() {
@@ -45,7 +47,7 @@ export function Publish() {
     const { topic, payload, qos, retain } = event.target.elements;
     const message = { topic: topic.value.trim(), payload: payload.value, qos: Number(qos.value), retain: retain.checked };
     const publish = async () => {
-      const result = await ask("publish", message);
+      const result = await change("publish", message);
       retain.checked = false;
       setOutcome(html`${RETAINED[result.retained]} <${Outcome} topic=${message.topic} ...${result} />`);
     };

@@ -2,7 +2,7 @@
 
 import { useState } from "./vendor/preact.js";
 import { Action } from "./action.js";
-import { ask } from "./api.js";
+import { change } from "./api.js";
 import { count, duration, size } from "./format.js";
 import { html, Name } from "./markup.js";
 import { Listing, useList } from "./paging.js";
@@ -19,7 +19,7 @@ export const deleting = ({ topic, payload_bytes }) => ({
 
 /** total: The number of retained messages in the broker, if it is known. */
 export function Retained({ total, now }) {
-  const [filter, setFilter] = useState("#");
+  const [filter, setFilter] = useState("");
   const sorting = useSorting([
     { title: "Topic", by: (one) => one.topic },
     { title: "QoS", by: (one) => one.qos },
@@ -28,16 +28,16 @@ export function Retained({ total, now }) {
     { title: "Expires", by: (one) => one.expires_ms || Number.MAX_SAFE_INTEGER },
     {},
   ]);
-  const list = useList("retained", { topic_filter: filter }, PAGE, sorting);
+  const list = useList("retained", filter ? { topic_filter: filter } : {}, PAGE, sorting);
   return html`
     <section aria-labelledby="retained">
       <div class="head">
         <h2 id="retained">Retained messages <span class="soft">${total > 0 && count(total)}</span></h2>
-        <${Search} onSearch=${(typed) => setFilter(typed.filter || "#")}>
+        <${Search} onSearch=${(typed) => setFilter(typed.filter)}>
           <input name="filter" type="search" placeholder="Topic filter" aria-label="Topic filter" />
         <//>
       </div>
-      <${Listing} list=${list} now=${now} empty=${filter === "#" ? "There are none." : `No retained message matches ${filter}.`}>
+      <${Listing} list=${list} now=${now} empty=${filter ? `No retained message matches ${filter}.` : "There are none."}>
         <table>
           ${sorting.head}
           <tbody>${list.rows.map((one) => html`
@@ -49,7 +49,7 @@ export function Retained({ total, now }) {
               <td class="short" data-label="expires">${one.expires_ms > 0 ? `in ${duration(one.expires_ms - now)}` : "never"}</td>
               <td class="actions">
                 <${Payload} operation="retained_show" requests=${[{ topic: one.topic }]} />
-                <${Action} run=${() => ask("retained_delete", { topic: one.topic }).then(list.reload)} question=${deleting(one)}>Delete<//>
+                <${Action} run=${() => change("retained_delete", { topic: one.topic })} question=${deleting(one)}>Delete<//>
               </td>
             </tr>`)}</tbody>
         </table>

@@ -1,13 +1,14 @@
 // Traces a message: what became of it for each subscriber.
 
 import { useEffect, useRef, useState } from "./vendor/preact.js";
-import { ask } from "./api.js";
 import { count, size, time } from "./format.js";
 import { html, Name, Sentence } from "./markup.js";
+import { useCurrent } from "./paging.js";
 import { Payload, StoredPayload } from "./payload.js";
 import { ClientName } from "./problems.js";
 import { Missing } from "./shards.js";
 
+const GONE = 410;
 const LOSSES = new Set(["lost", "dead letter"]);
 const PENDING = { waits: "queued", "under way": "in flight" };
 const label = (outcome) => PENDING[outcome] ?? outcome;
@@ -55,23 +56,42 @@ function Trail({ message, messages = [message], counts, subscribers, more, missi
     ${more && html`<p class="soft">There are more.</p>`}`;
 }
 
-/** Return the arguments of `trace` that a typed text can mean, the most likely first. */
-function readingsOf(text) {
-  const trimmed = text.trim();
-  const topics = [...new Set([text, trimmed])].filter(Boolean).map((topic) => ({ topic }));
-  return /^\d+$/.test(trimmed) ? [{ offset: Number(trimmed) }, ...topics] : topics;
-}
+/** Return the offset that a text names, with or without the commas that the page prints, or else 0. */
+const offsetIn = (text) => /^(\d+|\d{1,3}(,\d{3})+)$/.test(text.trim()) ? Number(text.replaceAll(",", "")) : 0;
 
-/** Trace the first reading that finds a message. Returns the `trail`, and the `digits` if they were read as an offset. */
-async function traceFirst([reading, ...others], given) {
+/** Trace the first reading that finds a message. Returns the `trail`, and the `digits` if they were read as an offset.
+    readings: The arguments of `trace` that a typed text can mean, the most likely first. */
+async function traceFirst(ask, [reading, ...others], given) {
   try {
-    return { trail: await ask("trace", { ...reading, ...given }), digits: reading.topic ? "" : others.at(-1).topic };
+    return { trail: await ask("trace", { ...reading, ...given }), reading, digits: reading.offset && others.at(-1)?.topic };
   } catch (error) {
     if (!(error.code < 500 && others.length > 0)) throw error;
-    return traceFirst(others, given).catch((next) => {
-      throw reading.topic ? next : new Error(`As an offset: ${error.message}. As a topic: ${next.message}.`);
+    return traceFirst(ask, others, given).catch((next) => {
+      if (!reading.offset) throw next;
+      const both = new Error(`As an offset: ${error.message}. As a topic: ${next.message}.`);
+      throw Object.assign(both, { code: next.code, needsTopic: error.code === GONE });
     });
   }
+}
+
+/** Return the `load` of useCurrent for one trace. It finds the message, and then follows that message while
+    a subscriber still waits for it. A refusal is final, because a search can be expensive. */
+function follower(readings, given) {
+  let found;
+  return async (ask) => {
+    if (!found) {
+      found = await traceFirst(ask, readings, given).catch((error) => {
+        if (!(error.code < 500)) throw error;
+        return { refusal: error.message, needsTopic: error.needsTopic };
+      });
+    } else if (Object.keys(PENDING).some((outcome) => found.trail?.counts[outcome])) {
+      const { message: { topic, offset }, messages, retained } = found.trail;
+      // Each shard has its own offsets, so a trace by topic can only be repeated.
+      const same = messages && !found.reading.offset ? found.reading : { topic, offset };
+      found = { ...found, trail: { retained, ...await ask("trace", { ...same, ...given }) } };
+    }
+    return found;
+  };
 }
 
 /** asked: The topic that a link names.
@@ -79,29 +99,34 @@ async function traceFirst([reading, ...others], given) {
     shards: How many shards there are. Each has its own offsets. */
 export function Trace({ asked, offset, shards }) {
   const field = useRef();
-  const [{ trail, digits, failure }, setOutcome] = useState({});
-  const trace = async (readings, given) => {
-    setOutcome({});
-    setOutcome(await traceFirst(readings, given).catch((error) => ({ failure: error.message })));
-  };
+  const [current, setCurrent] = useState({});
+  const trace = (readings, given = {}) => setCurrent({ load: follower(readings, given) });
+  const { value, failure } = useCurrent(async (ask) => ({ of: current, ...await current.load?.(ask) }), [current]);
+  const { trail, digits, refusal, needsTopic } = value?.of === current ? value : {};
   useEffect(() => {
     if (!asked) return;
     field.current.value = asked; // set only once, so that an update does not overwrite what the user types
     trace([{ topic: asked, offset }]);
   }, [asked, offset]);
-  const traceTyped = (readings) => {
+  const conditions = () => {
     const { at, shard } = field.current.form.elements;
-    trace(readings, { at_ms: at.value ? Date.parse(at.value) : 0, shard: shard?.value ? Number(shard.value) : undefined });
+    return { at_ms: at.value ? Date.parse(at.value) : 0, shard: shard?.value ? Number(shard.value) : undefined };
   };
   const submit = (event) => {
     event.preventDefault();
-    traceTyped(readingsOf(field.current.value));
+    const { what: { value: text }, its_topic } = event.target.elements;
+    const [typedOffset, given, shown] = [offsetIn(text), conditions(), trail?.message];
+    const topics = [...new Set([text, text.trim()])].filter(Boolean).map((topic) => ({ topic }));
+    // The broker needs the topic of a deleted message.
+    const topic = shown?.offset === typedOffset && shown.shard === given.shard ? shown.topic : its_topic?.value.trim();
+    trace(typedOffset ? [{ offset: typedOffset, topic }, ...topics] : topics, given);
   };
   return html`
     <section aria-labelledby="message">
       <h2 id="message">Trace a message</h2>
       <form class="ask" onSubmit=${submit}>
         <input name="what" class="wide" placeholder="Topic or offset" aria-label="Topic or offset" required ref=${field} />
+        ${needsTopic && html`<input name="its_topic" class="wide" placeholder="Topic of this offset" aria-label="Topic of this offset" />`}
         ${shards > 0 && html`
           <select name="shard" aria-label="Shard">
             <option value="">All shards</option>${Array.from({ length: shards }, (_, i) => html`<option value=${i}>Shard ${i}</option>`)}
@@ -109,8 +134,8 @@ export function Trace({ asked, offset, shards }) {
         <label>before <input name="at" type="datetime-local" step="1" /></label>
         <button>Trace</button>
       </form>
-      ${failure && html`<p role="status"><${Sentence} text=${failure} /></p>`}
-      ${digits && html`<button class="plain" onClick=${() => traceTyped([{ topic: digits }])}>Trace the topic ${digits} instead</button>`}
+      ${(failure || refusal) && html`<p role="status"><${Sentence} text=${failure || refusal} /></p>`}
+      ${Boolean(digits) && html`<button class="plain" onClick=${() => trace([{ topic: digits }], conditions())}>Trace the topic ${digits} instead</button>`}
       ${trail?.retained && html`<${RetainedMessage} ...${trail.retained} />`}
       ${trail && (trail.message.offset > 0 || !trail.retained) && html`<${Trail} ...${trail} />`}
     </section>`;

@@ -2,7 +2,7 @@
 
 import { useState } from "./vendor/preact.js";
 import { Action } from "./action.js";
-import { ask } from "./api.js";
+import { change } from "./api.js";
 import { count } from "./format.js";
 import { html, Name, Sentence } from "./markup.js";
 import { Listing, useList } from "./paging.js";
@@ -36,22 +36,22 @@ export function Users({ now, passwords, setPasswords }) {
   const list = useList("users", query, PAGE);
   const { page } = list;
   const dismiss = (user, file) => setPasswords((shown) => shown.filter((one) => one.user !== user || one.file !== file));
-  const change = async (operation, user) => {
+  const edit = async (operation, user) => {
     setOutcome(null);
     try {
       const { file } = page;
-      const { password, missing_shards } = await ask(operation, { user, file });
+      const { password, missing_shards } = await change(operation, { user, file });
       dismiss(user, file); // the user's earlier password has stopped working
       if (password) setPasswords((shown) => [{ user, file, password }, ...shown]);
       setOutcome(html`<${Missing} shards=${missing_shards} />`);
     } catch (error) {
-      setOutcome(html`<p class="loss"><${Sentence} text=${error.message} /></p>`);
+      const advice = error.isUncertain && operation !== "user_delete" && " If so, nobody knows the generated password: click New password.";
+      setOutcome(html`<p class="loss"><${Sentence} text=${error.message} />${advice}</p>`);
     }
-    list.reload();
   };
   const add = (event) => {
     event.preventDefault();
-    change("user_add", event.target.elements.name.value.trim());
+    edit("user_add", event.target.elements.name.value.trim());
     event.target.reset();
   };
   return html`
@@ -79,8 +79,8 @@ export function Users({ now, passwords, setPasswords }) {
             <tr key=${user}>
               <th scope="row"><${Name} text=${user} /></th>
               <td class="actions">
-                <${Action} run=${() => change("user_change", user)} question=${replacing(user)}>New password<//>
-                <${Action} run=${() => change("user_delete", user)} question=${deleting(user)}>Delete<//>
+                <${Action} run=${() => edit("user_change", user)} question=${replacing(user)}>New password<//>
+                <${Action} run=${() => edit("user_delete", user)} question=${deleting(user)}>Delete<//>
               </td>
             </tr>`)}</tbody>
         </table>

@@ -110,8 +110,11 @@ class Page:
     def press(self, *keys: str) -> None:
         ActionChains(self.driver).send_keys(*keys).perform()
 
+    def field(self, name: str) -> Any:
+        return self.until(lambda: self.driver.find_element(By.NAME, name))
+
     def fill(self, name: str, text: str) -> None:
-        field = self.until(lambda: self.driver.find_element(By.NAME, name))
+        field = self.field(name)
         self.until(field.is_displayed)
         field.clear()
         field.send_keys(text)

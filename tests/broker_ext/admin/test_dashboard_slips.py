@@ -105,7 +105,7 @@ async def test_a_change_that_fails_says_so(broker, tmp_path, chromium):
         await page.act("Delete")
         await operator.listener.stop()
         await page.act("Delete", QUESTION)
-        await page.shows("The broker is not responding.", "dialog[aria-label=Failure]")
+        await page.shows("it may have been carried out", "dialog[aria-label=Failure]")
 
 
 async def group_with_backlog(broker):

@@ -9,6 +9,7 @@ from storage.api import LostBacklog
 from tests.broker_ext.admin.all_shards.fleet import fleet_in
 from tests.broker_ext.admin.dashboard import AwaitedPage, Page, link_to, visited
 from tests.broker_ext.admin.fake_cluster import OWNER, STANDBY, FakeCluster
+from tests.broker_ext.admin.steps import delay_operation
 from tests.broker_ext.sinks.receiver import Answer, answering
 from tests.broker_ext.sinks.steps import publish
 from tests.broker_ext.sinks.webhooks import hook
@@ -33,6 +34,14 @@ async def test_a_webhook_that_answers_500_to_its_only_message_is_failing(tmp_pat
             ((*_, state),) = await page.rows("section:has(#sinks)")
             assert state.startswith("failing for ")
             assert "500" in state
+
+
+async def test_a_webhook_that_rejects_every_message_says_so(tmp_path, chromium):
+    async with answering() as receiver, running(sinks=hook(receiver)) as broker:
+        receiver.default = Answer(400)
+        await publish(broker, *[b"1"] * 31)
+        async with visited(broker, tmp_path, chromium, "/#sinks") as (page, _):
+            await page.shows("cannot deliver: every message is rejected (HTTP 400).", ".verdict")
 
 
 async def test_a_backlog_of_a_group_and_a_denied_publish_are_shown(broker, tmp_path, chromium):
@@ -154,15 +163,11 @@ async def test_an_incomplete_answer_is_not_shown_as_empty(tmp_path, chromium):
         await asyncio.to_thread(chromium.get, "about:blank")
 
 
-async def test_a_list_that_refreshes_slowly_shows_its_age(broker, tmp_path, chromium):
-    slowly = """
-        const quickly = fetch;
-        fetch = (...given) => new Promise((done) => setTimeout(() => done(quickly(...given)), 400));
-    """
+async def test_a_list_that_refreshes_slowly_shows_its_age(broker, tmp_path, chromium, monkeypatch):
     await broker.offline_session(b"pump", b"p")
     async with visited(broker, tmp_path, chromium, "/#sessions") as (page, _):
         await page.shows("pump")
-        await page.script(slowly)
+        delay_operation(monkeypatch, "sessions", 0.4)
         await page.click("Backlog")
         await page.shows("Rows as of")
         await broker.offline_session(b"valve", b"v")
