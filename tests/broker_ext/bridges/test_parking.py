@@ -287,7 +287,11 @@ async def test_trace_shows_a_parked_message_and_no_other(remote, disk):
 @pytest.mark.parametrize(
     "slip", [inbound("cmds/#"), inbound("cmd/3"), patterns("cmd/#")], ids=["typo", "narrow", "out"]
 )
-async def test_what_the_hub_has_queued_is_parked_and_delivered_once(broker, disk, slip, version):
+async def test_what_the_hub_has_queued_is_parked_and_delivered_once(
+    broker, disk, slip, version, monkeypatch
+):
+    monkeypatch.setattr("broker_ext.bridges.syncing.BACKLOG_S", 5.0)
+
     async def restart(*topics):
         await edge.restart(bridges=bridged(broker.port, *topics, version=version))
         await connected(edge)
@@ -317,7 +321,7 @@ async def test_what_the_hub_has_queued_is_parked_and_delivered_once(broker, disk
         assert got == numbered(150, 150) + numbered(150)
 
 
-@pytest.mark.parametrize(("version", "new"), [(5, "cmds/#"), (4, "cmds/#"), (4, "cmd/2")])
+@pytest.mark.parametrize(("version", "new"), [(5, "cmds/#"), (5, "cmd/2"), (4, "cmds/#")])
 async def test_an_inbound_backlog_may_take_any_time(broker, version, new, monkeypatch):
     """Time runs so fast that the backlog outlasts several timeouts."""
     payloads = numbered(3000)
@@ -329,11 +333,10 @@ async def test_an_inbound_backlog_may_take_any_time(broker, version, new, monkey
         await publish(broker, b"cmd/1", *payloads)
         await edge.start(bridges=bridged(broker.port, *inbound(new), **more))
         await connected(edge)
-        metrics, seconds = bridge(edge).metrics, 0
-        while seconds < len(payloads) // 100 - 2:
-            await until(lambda: metrics.unmatched >= 100 * (seconds + 1))  # noqa: B023
+        metrics = bridge(edge).metrics
+        while (goal := metrics.unmatched + 100) < len(payloads):
+            await until(lambda: metrics.unmatched >= goal)
             pass_time(edge, 1)
-            seconds += 1
         await in_time(edge, lambda: not bridge(edge).session.outdated, broker)
         assert await backlog(edge, INBOUND) == len(payloads)
 
@@ -359,19 +362,43 @@ async def test_a_busy_link_lowers_an_outdated_filter_to_qos_0_before_it_unsubscr
                 requests.append(packet)
         return requests
 
-    more = {"version": 4, "keep_alive": 3600, "retained_sync": "new_session"}
+    more = {"version": 4, "keep_alive": 3600, "ack_timeout": 3600, "retained_sync": "new_session"}
     async with gateway(remote, *inbound("cmd/#"), **more) as edge:
         await remote.accept(subscribes=True)
         await connected(edge)
         await edge.restart(bridges=bridged(remote.port, *inbound(new), **more))
         end = await remote.accept(present=True, subscribes=True)
         await connected(edge)
-        requests = [one for _ in range(int(3 * BACKLOG_S)) for one in await second(1)]
+        requests = [one for _ in range(int(2.5 * BACKLOG_S)) for one in await second(1)]
         assert requests == [(b"cmd/#", 0)]
         parked = await backlog(edge, INBOUND)
-        requests = [one for _ in range(6) for one in await second(0)]
+        requests = [one for _ in range(int(BACKLOG_S) + 6) for one in await second(0)]
         assert [(type(one), one.filters) for one in requests] == [(Unsubscribe, (b"cmd/#",))]
         assert await backlog(edge, INBOUND) <= parked + 1
+
+
+@pytest.mark.parametrize("version", [4, 5])
+async def test_a_pattern_that_returns_while_it_is_drained_is_subscribed_anew(broker, version):
+    async def granted():
+        subscriptions = (await broker.snapshot(b"edge")).subscriptions
+        return next(one.granted_qos for one in subscriptions if one.filter == b"cmd/#")
+
+    more = {"version": version, "client_id": "edge"}
+    async with gateway(broker, *inbound("cmd/#"), **more) as edge:
+        await connected(edge)
+        await edge.stop()
+        await publish(broker, b"cmd/1", b"parked")
+        await edge.start(bridges=bridged(broker.port, *inbound("cmds/#"), **more))
+        await connected(edge)
+        await in_time(edge, lambda: bridge(edge).link.synchronizer._draining, broker)
+        await in_time(edge, lambda: bridge(edge).link.subscriptions.oldest is None, broker)
+        assert await granted() == 0
+        await publish(broker, b"cmd/mode", b"missed", retain=True)
+        await until(lambda: bridge(edge).metrics.unmatched == 2)
+        await edge.restart(bridges=bridged(broker.port, *inbound("cmd/#"), **more))
+        await connected(edge)
+        assert await granted() == 1
+        await in_time(edge, lambda: edge.core.retained.get(b"cmd/mode"), broker)
 
 
 async def test_on_a_nearly_full_disk_unmatched_messages_stay_at_the_hub(remote, disk, usage):
