@@ -210,7 +210,9 @@ async def test_a_day_of_trimming_is_told_hourly_and_listed_for_another_day(progr
             await publish(broker, "bad")
             await trim(broker)
             broker.clock.advance(ms=HOUR_MS // 2)
-        assert len(program.told) == len(broker.core.losses.recent) == 24
+        assert len(program.told) == 24
+        recorded = *broker.core.losses.recent, *broker.core.losses.totals.unstored()
+        assert sum(one.messages for one in recorded) == 48
         assert "replay" not in problems(broker)["handler_gap"], "the history keeps nothing"
         await idle(broker, 24 * HOUR_MS)
         assert problems(broker) == {}

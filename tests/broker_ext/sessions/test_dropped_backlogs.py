@@ -95,8 +95,8 @@ async def test_a_pattern_that_is_removed_from_a_bridge_is_logged_once(broker, ca
         await edge.restart(bridges=bridged(broker.port, OUT))
         await connected(edge)
         assert await warnings(edge) == []
-        text = "bridge 'up' drops %d queued message(s) of ['power/#'] that no pattern matches"
-        assert logged(caplog) == [text % (5 * BACKLOG_MESSAGES)]
+        (line,) = logged(caplog)
+        assert f"parks {5 * BACKLOG_MESSAGES} outbound message(s) of ['power/#']" in line
 
 
 @pytest.mark.main_path
