@@ -11,7 +11,7 @@ from __future__ import annotations
 import argparse
 
 from broker_ext.wire import Publish, encode
-from interop.bench.brokers import fresh, kind_of_store
+from interop.bench.brokers import cpu_seconds, fresh, kind_of_store
 from interop.bench.client import Link
 from interop.bench.table import number, table
 
@@ -39,10 +39,10 @@ def measure(subscribers: int, size: int, count: int, *, has_own_topics: bool) ->
         for first in range(0, count, WINDOW):
             names = (topics[(first + n) % subscribers].encode() for n in range(WINDOW))
             packets = (Publish(2, name, n, payload, None) for n, name in enumerate(names, 1))
-            data, began = b"".join(map(encode, packets)), broker.cpu_s()
+            data, began = b"".join(map(encode, packets)), cpu_seconds(broker.pid)
             source.send(data)
             source.take(WINDOW * PUBACK_BYTES)
-            longest_s = max(longest_s, broker.cpu_s() - began)
+            longest_s = max(longest_s, cpu_seconds(broker.pid) - began)
         added = broker.peak_bytes() - before
         for link in (*stuck, source):
             link.sock.close()
