@@ -100,11 +100,10 @@ KINDS["handlers"] = ProblemKind.PROGRAM_ABSENT
 async def upset(site, check):
     broker, core, now_ms = site.broker, site.broker.core, site.broker.clock.now_ms()
     match check:
-        case "listeners" | "topics" | "access":
+        case "listeners" | "topics" | "access" | "passwords":
             site.is_outdated = check == "access"
             site.is_listening, site.is_failing = check != "listeners", check == "topics"
-        case "passwords":
-            site.checks_left = 2000
+            site.checks_left = 2000 if check == "passwords" else 0
         case "store":
             core.committer.is_nearly_full = True
             core.committer.note_space = lambda **_: None
