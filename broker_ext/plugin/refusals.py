@@ -80,7 +80,8 @@ class Refusals:
                 f"the ACL file {file} has a `topic deny` line above its first `user` line, which "
                 "applies only to anonymous clients, and none can connect: put the line below each "
                 "`user` line that it should limit, write `pattern deny` if only patterns grant "
-                "that topic, or delete the line"
+                "that topic, delete the line, or put the comment `# as written` above it if you "
+                "intend it"
             )
         has_check = self._protection.host is not None or any(
             listener.has_login or listener.checks for listener in served.values()

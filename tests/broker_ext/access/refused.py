@@ -247,6 +247,7 @@ CASES = {
             {"acl": "pattern deny a/#\n" + ALL},
             {"acl": "topic deny #\n" + ALL},
             {"acl": ALL + "user alice\ntopic deny a/#"},
+            {"acl": "# as written\ntopic deny a/#\n" + ALL},
             on("default", LOGIN | ACL, allow_anonymous=True),
         ],
     ),
