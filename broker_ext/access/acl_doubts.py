@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
+from itertools import dropwhile, pairwise
 from typing import Final, NamedTuple
 
 from storage.topics.filters import intersection
@@ -82,8 +83,12 @@ _OVERRULED: Final = Doubt(
     "that it should limit"
 )
 _FOR_EVERYBODY: Final = Doubt(
-    "a `pattern` line applies to every user: write `topic` for this user alone, or put a blank "
-    "line above it"
+    "a `pattern` line applies to every user: write `topic` for this user alone; if the line is "
+    "meant for everybody, move it above the first `user` line"
+)
+_CANCELS_PATTERNS: Final = Doubt(
+    "`pattern deny #` overrules every `pattern` line that grants a topic: delete the line, because "
+    "whatever no line grants is denied anyway"
 )
 
 _RESTRICTS: Final = re.compile(_RESTRICTING + r"(\s|$)")
@@ -147,7 +152,8 @@ def _first_invisible(text: str) -> str:
 def _among_users(lines: Sequence[AclLine]) -> Iterator[tuple[int, Doubt]]:
     """Yield the number and the doubt of each pattern that seems to be meant for one user.
 
-    A pattern after a gap ends the lines of a user, unless it is a denial that limits no pattern.
+    A pattern after a gap ends the lines of a user, unless that user has no lines yet, or the
+    pattern is a denial that limits no pattern. A closing denial of all must cancel no pattern.
     """
 
     @cache
@@ -160,14 +166,23 @@ def _among_users(lines: Sequence[AclLine]) -> Iterator[tuple[int, Doubt]]:
         return any(intersection(name.encode(), one) is not None for one in grants(keyword))
 
     is_under_user = False
-    for line in lines:
-        is_under_user |= line.text.startswith("user")
-        rule = _RULE.match(line.text) if is_under_user else None
+    below_first_user = dropwhile(lambda line: not line.text.startswith("user"), lines)
+    for previous, line in pairwise(below_first_user):
+        is_first_rule = previous.text.startswith("user")
+        is_under_user |= is_first_rule
+        rule = _RULE.match(line.text)
         if rule is None or rule[1] != "pattern":
             continue
         access, name = rule[2], rule[3]
-        is_for_all = bool(_NAMING_LEVEL.search(name)) or (access, name) == ("deny", "#")
-        if line.follows_gap and (is_for_all or access != "deny" or is_granted(name, "pattern")):
+        denies_all = (access, name) == ("deny", "#")
+        if denies_all and grants("pattern"):
+            yield line.number, _CANCELS_PATTERNS
+            continue
+        if not is_under_user:
+            continue
+        is_for_all = denies_all or bool(_NAMING_LEVEL.search(name))
+        may_be_common = is_granted(name, "pattern") if access == "deny" else not is_first_rule
+        if line.follows_gap and (is_for_all or may_be_common):
             is_under_user = False
         elif not is_for_all and (access != "deny" or is_granted(name, "topic")):
             yield line.number, _OVERRULED if access == "deny" else _FOR_EVERYBODY

@@ -71,6 +71,16 @@ def test_the_comment_confirms_each_kind_of_doubt(line, comment, caplog):
     assert not caplog.records
 
 
+@pytest.mark.parametrize("grant", ["pattern read cmd/%u/#\n", "\npattern read public/#\n"])
+def test_a_closing_denial_that_cancels_a_pattern_is_refused(grant):
+    assert "overrules every `pattern` line" in refusal(f"{USERS}{grant}\npattern deny #")
+
+
+@pytest.mark.parametrize("gap", ["", "#topic readwrite old/#"])
+def test_a_gap_does_not_excuse_a_pattern_as_the_only_rule_of_a_user(gap):
+    assert refused_lines(f"{USERS}user backend\n{gap}\npattern readwrite #") == [8]
+
+
 def test_a_sentence_that_begins_like_the_comment_confirms_nothing():
     assert refused_lines(USERS + "# As written in the contract\ntopic deny a/*") == [7]
 
