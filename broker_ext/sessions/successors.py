@@ -115,8 +115,7 @@ class Successors:
         if new.client_id in topic.may_cancel or new.digest in topic.wills:
             return None
         old, *others = (will for equal in topic.wills.values() for will in equal.values())
-        may_hurry = not (others or old.retain or old.delay_s)  # [MQTT5-3.1.3-9]
-        return old if may_hurry and old.user == new.user and self._is_pending(old) else None
+        return None if others or old.retain or old.user != new.user else old
 
     def take_early_successor(self, old: WillHeader) -> bool:
         """Return whether a newcomer connected with an equal will before this will was recovered.

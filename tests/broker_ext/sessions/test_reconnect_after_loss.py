@@ -161,6 +161,7 @@ async def test_clients_of_a_lost_node_have_time_to_return_before_their_wills_fir
     await broker.offline_session(b"backend", b"will")
     for name in (b"returns", b"stays away"):
         await broker.connect(name, clean=True, will=will(b"will", name))
+    for name in (b"returns", b"stays away"):
         broker.session(name).peer.finish(NODE_LOST)
     await broker.connect(b"returns", clean=True)
     assert await broker.history() == []

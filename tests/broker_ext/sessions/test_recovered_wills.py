@@ -210,9 +210,12 @@ async def test_a_differing_will_precedes_the_messages_of_the_returned_program(br
     assert await recover(broker) == ([], b"online")
 
 
-@pytest.mark.parametrize("reason", ["retained", "other user", "second will", "resumed neighbour"])
+@pytest.mark.parametrize(
+    "reason", ["retained", "persistent", "other user", "second will", "resumed neighbour"]
+)
 async def test_a_newcomer_does_not_hasten_the_will_of_a_slow_device(broker, reason):
-    await device(broker, b"slow", b"slow is off", retain=reason == "retained", user=b"fleet")
+    traits = {"retain": reason == "retained", "clean": reason != "persistent"}
+    await device(broker, b"slow", b"slow is off", user=b"fleet", **traits)
     if reason in {"second will", "resumed neighbour"}:
         neighbour = await device(broker, b"quick", b"quick is off", clean=False)
         if reason == "resumed neighbour":

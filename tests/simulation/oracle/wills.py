@@ -79,7 +79,7 @@ def _not_published(evidence, link):
 
 def _may_make_way(evidence, link, at):
     """Whether another client may have started a session with a will for the same topic."""
-    return not (link.will.retain or link.will_delay_s) and any(
+    return not link.will.retain and any(
         one.will and one.will.topic == link.will.topic and not one.is_present
         for client, links in evidence.links.items()
         for one in links

@@ -131,7 +131,7 @@ async def test_a_will_is_delayed_by_its_own_incarnation_only(db: Database) -> No
 async def test_open_lists_wills_without_their_messages(db: Database) -> None:
     await db.do(StoreWill(Will(b"dev", A, b"ann", message(b"w", bytes(1000)), 7, NOW_MS, 3)))
     (header,) = (await db.reopen()).wills
-    assert header == (b"dev", A, b"ann", 7, NOW_MS, 3, 1001)
+    assert header[:8] == (b"dev", A, b"ann", 7, NOW_MS, 3, 1001, False)
     assert await db.store.will(B) is None
 
 
