@@ -81,7 +81,7 @@ async def test_kick_refuses_a_login_that_is_being_checked(tmp_path):
             results.append(broker.kick("lamp"))
         return True
 
-    broker = DurableBroker(tmp_path, bind="127.0.0.1:0", login=check)
+    broker = DurableBroker(tmp_path, bind="127.0.0.1:0", login=check, on_unavailable="refuse")
     async with broker:
         lamp = await dial(broker.port)
         lamp.send(Connect(4, b"lamp", True, username=b"lamp", password=b"secret"))
