@@ -18,15 +18,19 @@ from broker_ext.admin import health
 from broker_ext.admin.control import Control
 from broker_ext.admin.listener import AdminListener
 from broker_ext.admin.operations import Operations
+from broker_ext.admin.parked import outbox_parked
+from broker_ext.config.bridges import bridges_settings
 from broker_ext.config.settings import AdminSettings
 from broker_ext.config.sinks import WebhookSettings
 from broker_ext.metrics.problem_kinds import ProblemKind
 from interop.support.prometheus import FIRING, check_alerts, require, scrape
 from tests.broker_ext.admin.conftest import chromium
-from tests.broker_ext.admin.control_socket import command
+from tests.broker_ext.admin.control_socket import command, controlled
 from tests.broker_ext.admin.dashboard import Page, link_to
 from tests.broker_ext.admin.fake_cluster import OWNER, FakeCluster
+from tests.broker_ext.admin.steps import park
 from tests.broker_ext.attach.programs import Host
+from tests.broker_ext.bridges.steps import OUT, options
 from tests.broker_ext.inline.conftest import data_directory
 from tests.storage.harness import OnDisk
 from tests.support.cases import nightly_except
@@ -83,6 +87,15 @@ CHECKS = {
     "acl": ("FleetIsShutOut", "fleet denied|ACL denies"),
     "access": ("HealthCheckWarns", "access file cannot be loaded"),
     "passwords": ("HealthCheckWarns", "2,000 password check"),
+    "retained": ("HealthCheckWarns", "90% of max_retained_messages"),
+    "filters": (
+        "FilterMatchesNothing",
+        "filter unmatched|filter was changed|filters? that",
+    ),
+    "parked": (
+        "ParkedMessagesExpireSoon",
+        "left queued|is parked|at risk: 1|nothing delivers",
+    ),
     "restarts": ("ProcessKeepsCrashing", "crashes|keeps crashing"),
     "logins": ("HealthCheckWarns", "login check has failed"),
     "topics": ("HealthCheckWarns", "access server fails"),
@@ -97,6 +110,26 @@ KINDS = {name: kind for kind, (name, _) in health.WARNINGS.items()}
 KINDS["handlers"] = ProblemKind.PROGRAM_ABSENT
 
 
+async def upset_by_traffic(broker, check):
+    publisher = await broker.connect(clean=True)
+    match check:
+        case "sessions":
+            await broker.offline_session(b"device", b"cmd")
+            await publisher.deliver(b"cmd", *[b"1"] * 9)
+        case "sinks":
+            await publisher.deliver(b"orders", b"1")
+            await until(lambda: broker.core.sinks.sinks[0].trouble)
+        case "retained":
+            for number in range(9):
+                publisher.publish(b"state/%d" % number, b"1", 0, retain=True)
+            await until(lambda: len(broker.core.retained) == 9)
+        case "parked":
+            await park(broker, b"crm", "leads")
+            await publisher.deliver(b"leads", b"1")
+            broker.clock.advance(ms=5 * 86_400_000)
+            await broker.core.parked.look()
+
+
 async def upset(site, check):
     broker, core, now_ms = site.broker, site.broker.core, site.broker.clock.now_ms()
     match check:
@@ -109,12 +142,8 @@ async def upset(site, check):
             core.committer.note_space = lambda **_: None
         case "disk":
             site.disk.free = site.disk.total * 0.03
-        case "sessions":
-            await broker.offline_session(b"device", b"cmd")
-            await (await broker.connect(clean=True)).deliver(b"cmd", *[b"1"] * 9)
-        case "sinks":
-            await (await broker.connect(clean=True)).deliver(b"orders", b"1")
-            await until(lambda: core.sinks.sinks[0].trouble)
+        case "sessions" | "sinks" | "retained" | "parked":
+            await upset_by_traffic(broker, check)
         case "logins":
             core.events.problems.login_check_failed(now_ms)
         case "tokens":
@@ -145,7 +174,8 @@ def test_no_check_is_left_out():
 async def test_a_check_shows_once_in_each_view(check, tmp_path, monkeypatch, chromium):
     alert, words = CHECKS[check]
     hook = WebhookSettings(name="erp", filters=("orders",), url=f"http://127.0.0.1:{free_port()}/")
-    async with monitored(tmp_path, monkeypatch, max_messages=10, sinks=(hook,)) as site:
+    limits = {"max_messages": 10, "max_retained_messages": 10}
+    async with monitored(tmp_path, monkeypatch, sinks=(hook,), **limits) as site:
         await upset(site, check)
         for line in ("health", "problems", "top --once", "history"):
             text = " ".join((await command(tmp_path, *line.split())).output.split())
@@ -255,3 +285,18 @@ async def test_prometheus_can_read_the_copied_token(tmp_path, monkeypatch):
     assert f"credentials_file: {copy}\n" in job
     assert copy.read_text() == (tmp_path / "admin.token").read_text()
     assert copy.stat().st_mode & 0o777 == 0o640
+
+
+@pytest.mark.thorough
+@pytest.mark.unix_socket
+async def test_the_commands_for_parked_backlogs_run_as_printed(tmp_path, monkeypatch):
+    monkeypatch.setenv("AMQTT_DURABLE_DATA", str(tmp_path))
+    hook = WebhookSettings(name="erp", filters=("orders",), url=f"http://127.0.0.1:{free_port()}/")
+    bridges = bridges_settings({"hub": options(free_port(), OUT | {"pattern": "orders"})})
+    async with running(sinks=(hook,), bridges=bridges) as broker:
+        await broker.restart(sinks=(), bridges=())
+        await (await broker.connect(clean=True)).deliver(b"orders", b"1")
+        assert {row["name"] for row in await outbox_parked(broker.core)} == {"erp", "hub"}
+        async with controlled(broker, tmp_path):
+            await asyncio.to_thread(sh, blocks("monitoring", "sh")[1])
+        assert [row["name"] for row in await outbox_parked(broker.core)] == ["hub"]

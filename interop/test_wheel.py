@@ -62,7 +62,13 @@ RUN_BY = {
     "libraries": (1, ["interop/test_offline_member.py"]),
     "logins": (4, [PATH]),
     "metrics": (1, [CLI]),
-    "monitoring": (1, ["interop/test_monitoring.py::test_prometheus_can_read_the_copied_token"]),
+    "monitoring": (
+        2,
+        [
+            "interop/test_monitoring.py::test_prometheus_can_read_the_copied_token",
+            "interop/test_monitoring.py::test_the_commands_for_parked_backlogs_run_as_printed",
+        ],
+    ),
     "mosquitto": (
         3,
         [

@@ -144,7 +144,7 @@ def test_the_manual_mentions_exactly_the_commands_that_exist() -> None:
     told = set(re.findall(r"amqtt-durable ([a-z][a-z-]+)", code)) - {"database"}
     assert told == set(commands)
     listed = re.findall(r"\| `amqtt-durable outbox ([^|]*)\|", EVERYTHING)
-    assert set(re.findall(r"(?:^|`)([a-z][a-z-]{3,})", listed[0])) == set(
+    assert set(re.findall(r"(?:^|`)([a-z][a-z-]{3,})", "`".join(listed))) == set(
         commands["outbox"].commands
     )
 
