@@ -12,6 +12,9 @@ Suppose that ``up/#`` is narrowed to ``up/a/#`` at offset 10, with everything un
 
 If ``up/#`` is restored after the session has reached 50, the session gets ``up/#`` at 0, and keeps
 ``up/a/#`` at 50 as a mark until its cursor is there again. So no message is sent twice.
+
+A release without parking may give the session ``up/#`` and leave the parked record as it is. The
+missing mark reveals that. The filter then goes back to 0, so what it has sent since is owed again.
 """
 
 from __future__ import annotations
@@ -52,6 +55,25 @@ def divide(
         caller, who subscribes to them.
     last: the newest offset.
     """
+    if unmarked := unmarked_filters(before):
+        before = _divide(before, before.own, unmarked, last)
+    return _divide(before, patterns, new, last)
+
+
+def unmarked_filters(backlogs: Backlogs) -> list[bytes]:
+    """Return the session's filters that can match messages which are still parked."""
+    marks = [name for name, one in backlogs.parked.items() if one.from_offset >= backlogs.through]
+
+    def is_unmarked(name: bytes) -> bool:
+        parts = (intersection(parked, name) for parked in backlogs.parked)
+        return any(part and not any(covers(mark, part) for mark in marks) for part in parts)
+
+    return list(filter(is_unmarked, backlogs.own))
+
+
+def _divide(
+    before: Backlogs, patterns: Collection[bytes], new: Collection[bytes], last: int
+) -> Backlogs:
     parked = {name: _sent_part(one, before) for name, one in before.parked.items()}
     own = {name: one for name, one in before.own.items() if name in patterns}
     for source, pattern in (*product(parked.values(), new), *_still_needed(before, patterns)):

@@ -24,8 +24,11 @@ def moved(backlogs, cursor, *added):
     return backlogs._replace(own={one.filter: one for one in own}, cursor=cursor)
 
 
-def run(chance, edits):
-    """Return the offsets that were queued, and those that were sent."""
+def run(chance, edits, *, downgrades=False):
+    """Return the offsets that were queued, and those that were sent.
+
+    downgrades: between the edits, a release without parking adds patterns and sends the backlog.
+    """
     backlogs, history, queued, sent = Backlogs({}, 0, {}, 0), [], set(), []
     series = [chance.sample(FILTERS, chance.choice([1, 1, 2])) for _ in range(edits)]
     for patterns in [*series, [b"#"]]:
@@ -38,6 +41,7 @@ def run(chance, edits):
             parked = owed(backlogs.parked, history, backlogs.through)
             assert not set(own) & set(parked)
             assert all(any(matches(name, history[one - 1]) for name in patterns) for one in own)
+            assert not any(matches(name, history[one - 1]) for one in parked for name in patterns)
             assert queued <= {*sent, *own, *parked}
             for topic in chance.sample(TOPICS, 3):
                 history.append(topic)
@@ -45,6 +49,13 @@ def run(chance, edits):
                     queued.add(len(history))
             cursor = chance.choice([0, chance.randint(0, len(history)), len(history)])
             cursor = max(cursor, backlogs.cursor)
+            sent += owed(backlogs.own, history, cursor)
+            backlogs = moved(backlogs, cursor)
+        if downgrades and (added := chance.choice(FILTERS)) not in backlogs.own:
+            backlogs = moved(backlogs, backlogs.cursor, Subscription(added, 1, len(history)))
+            history += chance.sample(TOPICS, 2)
+            cursor = chance.choice([backlogs.cursor, len(history)])
+            queued.update(owed(backlogs.own, history, len(history)))
             sent += owed(backlogs.own, history, cursor)
             backlogs = moved(backlogs, cursor)
     return queued, sent + owed(backlogs.own, history, len(history))
@@ -56,3 +67,10 @@ def test_no_series_of_edits_loses_or_repeats_a_message(seed):
         queued, sent = run(chance, chance.randint(2, 6))
         assert queued <= set(sent)
         assert len(sent) == len(set(sent))
+
+
+def test_a_release_without_parking_strands_no_message(seed):
+    chance = Random(seed)  # noqa: S311 - a seeded test
+    for _ in range(150):
+        queued, sent = run(chance, chance.randint(2, 6), downgrades=True)
+        assert queued <= set(sent)

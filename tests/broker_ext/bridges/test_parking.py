@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from broker_ext.admin.trace import trace
+from broker_ext.bridges.parking import OutboundParking
 from broker_ext.bridges.syncing import BACKLOG_S
 from broker_ext.config.bridges import BRIDGE_PREFIX, bridges_settings
 from broker_ext.history.followers import UNUSED_S
@@ -200,6 +201,36 @@ async def test_a_parked_value_does_not_undo_a_later_deletion(broker, remote):
         assert broker.core.retained.get(b"up/a") is None
 
 
+@pytest.mark.parametrize("slips_again", [False, True])
+@pytest.mark.parametrize("has_traffic", [False, True])
+async def test_parked_messages_return_after_a_release_without_parking_restored_the_pattern(
+    broker, remote, disk, monkeypatch, slips_again, has_traffic
+):
+    async with gateway(remote, *patterns("up/#"), backend=disk) as edge:
+        await publish(edge, b"up/a", *numbered(100))
+        await publish(edge, b"up/b", b"deleted", retain=True)
+        await edge.restart(bridges=bridged(remote.port, *patterns("pu/#")))
+        with monkeypatch.context() as patch:
+            patch.setattr(OutboundParking, "follow_patterns", AsyncMock())
+            await edge.restart(bridges=bridged(broker.port, *patterns("up/#")))
+            if has_traffic:
+                await publish(edge, b"up/a", *numbered(10, 100))
+            await publish(edge, b"up/b", b"", retain=True, qos=0)
+            await drained(edge)
+            await compact(edge)
+            assert await backlog(edge, OUTBOUND) == 101
+            await edge.stop()
+        await edge.start(bridges=bridged(remote.port, *patterns("pu/#" if slips_again else "up/#")))
+        there = await broker.subscriber(b"b", b"up/a")
+        await edge.restart(bridges=bridged(broker.port, *patterns("up/#")))
+        assert await there.payloads(100) == numbered(100)
+        await drained(edge)
+        assert broker.core.retained.get(b"up/b") is None
+        assert await edge.snapshot(OUTBOUND) is None
+        assert await losses(edge) == []
+        expect_deletions(edge)
+
+
 async def test_parked_messages_follow_a_rename(broker, remote, disk):
     def cloud(to, pattern):
         return bridges_settings({"cloud": options(to.port, *patterns(pattern), client_id="edge")})
@@ -319,6 +350,33 @@ async def test_what_the_hub_has_queued_is_parked_and_delivered_once(
         assert (await backlog(edge, INBOUND), await backlog(edge, b"valve")) == (0, 300)
         got = await (await edge.connect(b"valve")).payloads(300)
         assert got == numbered(150, 150) + numbered(150)
+
+
+@pytest.mark.parametrize("version", [4, 5])
+async def test_a_parked_value_is_retained_only_if_the_hub_still_has_it(broker, version):
+    def values(at):
+        found = {topic: at.core.retained.get(topic) for topic in topics}
+        return {topic: value.payload for topic, value in found.items() if value}
+
+    topics = b"cfg/same", b"cfg/deleted", b"cfg/changed", b"cfg/cleared"
+    async with gateway(broker, *inbound("cfg/#"), version=version) as edge:
+        await connected(edge)
+        await publish(broker, b"cfg/cleared", b"old", retain=True)
+        await in_time(edge, lambda: values(edge), broker)
+        await edge.offline_session(b"valve", b"cfg/same")
+        await edge.stop()
+        for topic in topics:
+            await publish(broker, topic, b"" if topic == b"cfg/cleared" else b"old", retain=True)
+        await edge.start(bridges=bridged(broker.port, *inbound("cgf/#"), version=version))
+        await until(lambda: bridge(edge).metrics.unmatched == 4)
+        await in_time(edge, lambda: not bridge(edge).session.outdated, broker)
+        await publish(broker, b"cfg/deleted", b"", retain=True)
+        await publish(broker, b"cfg/changed", b"new", retain=True)
+        await edge.restart(bridges=bridged(broker.port, *inbound("cfg/#"), version=version))
+        await connected(edge)
+        await in_time(edge, lambda: not bridge(edge).parts.remote_values.conflicts, broker)
+        assert values(edge) == values(broker) == {b"cfg/same": b"old", b"cfg/changed": b"new"}
+        assert await backlog(edge, b"valve") == 1
 
 
 @pytest.mark.parametrize(("version", "new"), [(5, "cmds/#"), (5, "cmd/2"), (4, "cmds/#")])
