@@ -27,7 +27,7 @@ async def outbox_parked(source: ParkedSource) -> list[responses.ParkedRow]:
     """List the backlogs that nothing delivers, earliest deadline first."""
     found = await find_parked(source.store, source.committer.clock.now_ms())
     rows = [_row(one) for one in found if one.messages]
-    unopened = source.inline.unopened.backlogs if isinstance(source, Broker) else {}
+    unopened = await source.inline.unopened.backlogs() if isinstance(source, Broker) else {}
     for client_id, messages in unopened.items():
         rows.append(
             {

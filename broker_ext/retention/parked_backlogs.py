@@ -63,8 +63,9 @@ class ParkedBacklog(NamedTuple):
         """Why the messages are parked, and the cure."""
         if (parked := parked_name(self.snapshot.consumer.client_id)) is None:
             cure = (
-                f"The {self.kind} is no longer configured. To deliver them, configure it under the "
-                f"name {self.name!r} again, and restart."
+                f"The {self.kind} is no longer configured, but still queues new messages. To "
+                f"deliver them, configure it under the name {self.name!r} again, and restart. "
+                "After a rename, that repeats what the new name has delivered meanwhile."
             )
         else:
             filters = ", ".join(map(repr, parked_filters(self.snapshot)))

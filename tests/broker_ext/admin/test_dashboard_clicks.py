@@ -1,8 +1,11 @@
 """Quick clicks on the dashboard count, and the rest of a double click does not."""
 
+import asyncio
+
 import pytest
 from selenium.webdriver.common.keys import Keys
 
+from broker_ext.admin.cached import CachedAnswer
 from storage.api import Entry
 from storage.api.outbox import Failure
 from storage.commit.queues import Producer, Worker
@@ -70,6 +73,17 @@ async def test_all_letters_are_sent_again_in_order_except_expired_ones(broker, t
         await page.shows("Sent 25 of 26 again. Skipped 1 as expired or superseded.")
         await page.lists(["late"], LETTERS)
     assert await claimed_topics(broker) == topics
+
+
+async def test_the_count_of_letters_follows_the_list(broker, tmp_path, chromium, monkeypatch):
+    await dead_letter(broker, b"a")
+    async with visited(broker, tmp_path, chromium, "/#letters") as (page, _):
+        await page.shows("· 1", LETTERS)
+        monkeypatch.setattr(CachedAnswer, "get", lambda *_: asyncio.sleep(0))  # the updates lag
+        await page.act("Send all again")
+        await page.act("Send all again", QUESTION)
+        await page.shows("There are none.", LETTERS)
+        assert "· 0" in await page.text(LETTERS)
 
 
 async def test_a_letter_that_fails_again_stays_in_a_long_list(broker, tmp_path, chromium):

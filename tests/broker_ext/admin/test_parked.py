@@ -11,18 +11,22 @@ from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.losses import losses
 from broker_ext.admin.parked import outbox_discard
 from broker_ext.admin.problems import problems
+from broker_ext.admin.trace import trace
 from broker_ext.config.sinks import WebhookSettings
 from broker_ext.history.followers import UNUSED_S
+from storage.api import Entry
+from storage.commit.queues import Producer
 from storage.system.clock import SystemClock
 from tests.broker_ext.admin.all_shards.fleet import fleet_in, id_on
 from tests.broker_ext.admin.control_socket import command, controlled
 from tests.broker_ext.admin.dashboard import opened
 from tests.broker_ext.admin.steps import park, samples
 from tests.broker_ext.bridges.steps import OUT, SESSION, bridged, connected, gateway, patterns
-from tests.broker_ext.inline.programs import create
+from tests.broker_ext.inline.programs import create, subscribe
 from tests.broker_ext.sinks.steps import backlog, publish, sink
 from tests.storage.harness import BACKENDS
 from tests.support.mqtt import running
+from tests.support.ports import free_port
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
@@ -88,6 +92,8 @@ async def test_a_removed_backlog_is_at_risk_until_it_is_configured_again(kind, d
         for printed in (history, listed):
             assert f"configure it under the name '{name}' again" in printed
             assert f"amqtt-durable outbox discard --{kind} {name}" in printed
+            assert "still queues new messages" in printed
+            assert "repeats what the new name has delivered" in printed
         assert "warning parked" in health
         await broker.restart(**options)
         assert (await parked(broker), await problem_rows(broker), await lost(broker)) == (
@@ -180,12 +186,49 @@ async def test_a_removed_handler_is_at_risk_until_it_is_forgotten(durable_broker
     await create(broker, ["alerts/#"])
     await publish(broker, b"1", b"2")
     await broker.restart()
-    await broker.core.inline.unopened.look()
     (row,) = (await losses(broker.core))["parked"]
     assert (row["kind"], row["messages"], row["deadline_ms"]) == ("handler", 2, 0)
     assert f"forget '$inline/{row['name']}'" in row["advice"]
+    assert (await problems(broker.core))["problems"] == [], "the program may still be starting"
     await broker.core.forget(f"$inline/{row['name']}".encode())
     assert await parked(broker) == []
+
+
+async def test_a_name_that_is_opened_after_the_start_is_not_at_risk(durable_broker):
+    broker = durable_broker
+    await create(broker, ["alerts/#"])
+    await publish(broker, b"1")
+    await broker.restart()
+    assert await parked(broker) == [("handler", "app", 1)]
+    async with subscribe(broker, ["alerts/#"]):
+        assert await parked(broker) == []
+    assert await parked(broker) == []
+
+
+async def test_a_queue_without_a_record_is_kept_until_a_sink_of_its_name_is_discarded(disk):
+    """An earlier release left such a queue behind a removed sink. A plugin's looks the same."""
+    hook = WebhookSettings(name="alerts", filters=("a",), url=f"http://127.0.0.1:{free_port()}/")
+    async with running(disk) as broker:
+        await Producer(broker.core.committer, b"alerts").enqueue(Entry(0, b"a", b"1", 1))
+        await broker.restart()
+        broker.clock.advance(ms=2 * UNUSED_S * 1000)
+        await broker.core._expire()
+        assert (await parked(broker), (await backlog(broker)).waiting) == ([], 1)
+        await broker.restart(sinks=(hook,))
+        await until(lambda: sink(broker).trouble)
+        await remove(broker)
+        assert await outbox_discard(broker.core, sink="alerts") == {"messages": 1}
+
+
+async def test_a_deleted_member_has_no_loss_and_its_group_keeps_its_name(broker):
+    await broker.offline_session(b"worker", b"$share/g/alerts/#")
+    await broker.offline_session(b"keeps-the-message", b"alerts/#")
+    await publish(broker, b"1", topic=b"alerts/1")
+    await broker.core.forget(b"worker")
+    await broker.turns(lambda: not broker.core.groups.groups)
+    assert await lost(broker) == [("$share/g/alerts/#", 1, "last-member-left")]
+    traced = (await trace(broker.core, topic="alerts/1"))["subscribers"]
+    assert [one["client_id"] for one in traced if one["outcome"] == "lost"] == ["$share/g/alerts/#"]
 
 
 async def test_the_dashboard_shows_a_parked_backlog(disk, tmp_path, chromium):
@@ -193,7 +236,10 @@ async def test_the_dashboard_shows_a_parked_backlog(disk, tmp_path, chromium):
         await remove(broker)
         async with opened(broker, tmp_path, chromium) as (page, _):
             await asyncio.to_thread(page.shows, "nothing delivers 300 queued messages", ".need")
+            await asyncio.to_thread(page.shows, "$sink/alerts", "section:has(#problems)")
             await asyncio.to_thread(page.click, "Delivery")
+            await asyncio.to_thread(page.shows, "removed, messages parked", "section:has(#sinks)")
+            assert "more" not in await asyncio.to_thread(page.text, ".need [role=status]")
             for text in ("At risk: 300 messages of sink", "outbox discard --sink alerts"):
                 await asyncio.to_thread(page.shows, text, "section:has(#losses)")
 
