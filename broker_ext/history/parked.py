@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final, Literal
 
 from broker_ext.history.followers import records_of
@@ -29,14 +30,22 @@ def is_parked(client_id: bytes) -> bool:
     return parked_name(client_id) is not None
 
 
-def parked_filters(parked: Snapshot) -> list[str]:
-    """Return the removed filters that may have parked messages: local if outbound, else remote."""
-    end = parked.consumer.dropped
-    return [
-        plain_topic(one.filter).decode()
-        for one in at_cursor(parked.subscriptions, parked.consumer.cursor)
-        if end is None or one.from_offset < end.last_offset(0)
-    ]
+async def parked_filters(store: Store, parked: Snapshot, now_ms: int) -> list[str]:
+    """Return the removed filters that match parked messages: local if outbound, else remote.
+
+    Raises StoreError.
+    """
+    record, end = parked.consumer, parked.consumer.dropped
+    positions = at_cursor(parked.subscriptions, record.cursor)
+    names = [one.filter for one in positions if end is None or one.from_offset < end.last_offset(0)]
+    if len(names) > 1:
+        every = {one.filter for one in positions}
+        count = partial(store.backlog, record.client_id, now_ms)
+        # The total comes last, so that a message that is parked meanwhile hides no filter.
+        without = {name: (await count(only=every - {name})).messages for name in names}
+        total = (await count(only=every)).messages
+        names = [name for name in names if without[name] != total]
+    return [plain_topic(name).decode() for name in names]
 
 
 async def parked_records(store: Store) -> list[Consumer]:

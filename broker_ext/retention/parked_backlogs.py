@@ -10,6 +10,7 @@ The store alone tells which backlogs are parked, so commands can also do this wi
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
@@ -37,12 +38,14 @@ class ParkedBacklog(NamedTuple):
 
     name: the name of the sink or bridge.
     messages: how many messages are queued, also in the outbox.
+    patterns: the removed patterns of a bridge that match these messages.
     """
 
     kind: Literal["sink", "bridge"]
     name: str
     messages: int
     snapshot: Snapshot
+    patterns: Sequence[str] = ()
 
     @property
     def is_removed(self) -> bool:
@@ -68,7 +71,7 @@ class ParkedBacklog(NamedTuple):
                 "After a rename, that repeats what the new name has delivered meanwhile."
             )
         else:
-            filters = ", ".join(map(repr, parked_filters(self.snapshot)))
+            filters = ", ".join(map(repr, self.patterns))
             cure = (
                 f"No {parked[1]} pattern of the bridge matches them. To deliver them, restore the "
                 f"pattern for {filters}, and restart."
@@ -92,8 +95,11 @@ async def find_parked(store: Store, now_ms: int) -> list[ParkedBacklog]:
 async def _count(store: Store, snapshot: Snapshot, now_ms: int) -> ParkedBacklog:
     client_id = snapshot.consumer.client_id
     messages = (await store.backlog(client_id, now_ms)).messages
+    if parked := parked_name(client_id):
+        patterns = await parked_filters(store, snapshot, now_ms)
+        return ParkedBacklog("bridge", parked[0], messages, snapshot, patterns)
     if client_id.startswith(BRIDGE_PREFIX):
-        name, _ = parked_name(client_id) or (text_of(client_id.removeprefix(BRIDGE_PREFIX)), "")
+        name = text_of(client_id.removeprefix(BRIDGE_PREFIX))
         return ParkedBacklog("bridge", name, messages, snapshot)
     queue = client_id.removeprefix(SINK_PREFIX)
     messages += sum(one.waiting for one in await store.outbox.backlog() if one.queue == queue)

@@ -14,7 +14,6 @@ from broker_ext.bridges.parking import OutboundParking
 from broker_ext.bridges.syncing import BACKLOG_S
 from broker_ext.config.bridges import BRIDGE_PREFIX, bridges_settings
 from broker_ext.history.followers import UNUSED_S
-from broker_ext.history.parked import parked_filters
 from broker_ext.metrics.counters import DropReason
 from broker_ext.wire import (
     Pingreq,
@@ -61,6 +60,11 @@ def inbound(*filters, qos=1):
     return patterns(*filters, direction="in", qos=qos)
 
 
+def listed(edge):
+    """Return the patterns that the cure of each parked backlog names."""
+    return sorted(one.patterns for one in edge.core.parked.current)
+
+
 async def compact(edge):
     for _ in range(3):
         edge.clock.advance(ms=100_000)
@@ -100,7 +104,7 @@ async def test_a_corrected_pattern_sends_the_parked_backlog_first(broker, remote
         await publish(edge, b"meter/1", b"not queued")
         await compact(edge)
         assert (await backlog(edge), await backlog(edge, OUTBOUND)) == (0, 300)
-        assert parked_filters(await edge.snapshot(OUTBOUND)) == ["meter/#"]
+        assert listed(edge) == [["meter/#"]]
         assert "parks 300 outbound message(s) of ['meter/#']" in caplog.text
 
         await edge.restart(bridges=bridged(broker.port, *patterns("meter/#")))
@@ -457,6 +461,26 @@ async def test_a_pattern_that_returns_while_it_is_drained_is_subscribed_anew(bro
         await connected(edge)
         assert await granted() == 1
         await in_time(edge, lambda: edge.core.retained.get(b"cmd/mode"), broker)
+
+
+async def test_the_cure_names_only_patterns_with_messages_and_ends_with_their_return(
+    broker, remote, disk, monkeypatch
+):
+    monkeypatch.setattr("broker_ext.broker.PARKED_LOOK_S", 3600.0)
+    correct = *patterns("up/#", "up/+", "idle/#"), *inbound("cmd/#")
+    async with gateway(broker, *correct, backend=disk) as edge:
+        await connected(edge)
+        await edge.restart(bridges=bridged(remote.port, *correct))
+        await publish(edge, b"up/a", b"parked")
+        await publish(broker, b"cmd/1", b"parked")
+        for up, cmd in ("pu/#", "cdm/#"), ("upp/#", "cmdd/#"):
+            await edge.restart(bridges=bridged(broker.port, *patterns(up), *inbound(cmd)))
+            await connected(edge)
+            await until(lambda: backlog(edge, INBOUND))
+        await edge.core.parked.look()
+        assert [sorted(one) for one in listed(edge)] == [["cmd/#"], ["up/#", "up/+"]]
+        await edge.restart(bridges=bridged(remote.port, *correct))
+        await until(lambda: not listed(edge))
 
 
 async def test_on_a_nearly_full_disk_unmatched_messages_stay_at_the_hub(remote, disk, usage):
