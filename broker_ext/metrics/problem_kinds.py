@@ -46,6 +46,8 @@ class ProblemKind(StrEnum):
     """A sink, bridge or inline subscription gets messages only for a filter that was replaced."""
     PARKED = "parked"
     """An edit of a sink or bridge has left messages behind, which will be deleted at a deadline."""
+    INBOUND_UNMATCHED = "inbound_unmatched"
+    """A bridge has received nothing for an inbound pattern that has replaced another."""
     LOCKED_OUT = "locked_out"
     """The client is offline, and its last CONNECT was refused."""
     HANDLER_REJECTS = "handler_rejects"
@@ -106,6 +108,7 @@ NOTED_KINDS: Final = (
     ProblemKind.TOPICS_REJECTED,
     ProblemKind.FILTER_UNMATCHED,
     ProblemKind.PARKED,
+    ProblemKind.INBOUND_UNMATCHED,
     *INLINE_KINDS,
 )
 """The problems whose text comes from the code that detects them."""

@@ -9,25 +9,30 @@ While there are filters of both kinds, a message that matches only a replaced fi
 The problem ends when each new filter has matched, or with another edit. A restart does not end it,
 and a second mistake is still compared with the filter that worked.
 
-A replaced inbound pattern of a bridge only gets a warning at the start, because its messages are
-published at the remote broker.
+The messages of a replaced inbound pattern stay at the remote broker, so a mistake looks the same as
+rare traffic. Such an edit is listed from the start, as a problem that causes no health warning.
 
 The router shows each topic here when it first looks up the topic, so a message costs nothing.
+A bridge shows its inbound messages only while one of these edits is open.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
+from broker_ext.config.bridges import BRIDGE_PREFIX, REMOTE
 from broker_ext.config.settings import Settings
 from broker_ext.metrics.problem_kinds import ProblemKind
 from broker_ext.metrics.problems import ClientProblems
 from broker_ext.routing.router import Router
+from storage.api import SINK_PREFIX, Store
+from storage.api.errors import RecordDamaged
 from storage.api.states import StateKind
 from storage.commit.policy import Wait
-from storage.topics.filters import covers, matches
+from storage.topics.filters import covers, matches, unshared
 
 log = logging.getLogger("amqtt_durable.router")
 
@@ -77,7 +82,24 @@ def _configured(settings: Settings) -> Iterator[tuple[str, tuple[bytes, ...]]]:
         yield f"$sink/{sink.name}", tuple(map(str.encode, sink.filters))
     for bridge in settings.bridges:
         yield f"$bridge/{bridge.name}", tuple(bridge.local_filters())
-        yield f"$bridge/{bridge.name}{INBOUND}", tuple(bridge.remote_filters())
+        yield f"$bridge/{bridge.name}{INBOUND}", tuple(map(unshared, bridge.remote_filters()))
+
+
+async def _recorded(store: Store, name: str) -> tuple[bytes, ...] | None:
+    """Return the filters in the record of a sink or bridge, or None if there is no record.
+
+    After an upgrade or a removal, only the record tells which filters the last run had.
+    """
+    kind, _, own = name.removesuffix(INBOUND).partition("/")
+    prefix = SINK_PREFIX if kind == "$sink" else BRIDGE_PREFIX
+    with suppress(RecordDamaged):  # `check` reports the damage
+        if (snapshot := await store.snapshot(prefix + own.encode())) is not None:
+            filters = [one.filter for one in snapshot.subscriptions]
+            if not name.endswith(INBOUND):
+                return tuple(one for one in filters if not one.startswith(REMOTE))
+            remote = (one.removeprefix(REMOTE) for one in filters if one.startswith(REMOTE))
+            return tuple(unshared(bytes.fromhex(one.decode())) for one in remote)
+    return None
 
 
 def _names(filters: Iterable[bytes]) -> list[str]:
@@ -96,10 +118,13 @@ class ReplacedFilters:
         """Compare the filters with those of the last start. Raises StoreError."""
         if settings.is_further_shard:
             return
-        stored = await FILTER_EDITS.read(self._router.committer.store) or {}
+        store = self._router.committer.store
+        stored = await FILTER_EDITS.read(store) or {}
         for name, filters in _configured(settings):
-            edit = stored.get(name, FilterEdit(filters)).edited(filters)
-            self._edits[name] = FilterEdit(filters) if name.endswith(INBOUND) else edit
+            before = stored.get(name) or FilterEdit(await _recorded(store, name) or filters)
+            edit = self._edits[name] = before.edited(filters)
+            if name.endswith(INBOUND):
+                self._report_inbound(name, edit)
             if edit.unmatched:
                 log.warning(
                     "%s %s no longer forwards %s, and its new filters %s have matched no message "
@@ -116,12 +141,36 @@ class ReplacedFilters:
         self._router.committer.submit(FILTER_EDITS.put(self._edits), wait=Wait.INTERVAL)
 
     def _watch(self) -> None:
-        is_open = any(edit.unmatched for edit in self._edits.values())
-        self._router.watch_topics(self._look_at if is_open else None)
+        is_inbound = [name.endswith(INBOUND) for name, one in self._edits.items() if one.unmatched]
+        self._router.watch_topics(None if all(is_inbound) else self._look_at)
+        self._router.on_bridged = self._look_at_inbound if any(is_inbound) else None
+
+    def _look_at_inbound(self, session_id: bytes, topic: bytes) -> None:
+        name = f"$bridge/{session_id.removeprefix(BRIDGE_PREFIX).decode()}{INBOUND}"
+        edit = self._edits[name]
+        if (after := edit.matched(topic)) != edit:
+            self._edits[name] = after
+            self._report_inbound(name, after)
+            self._save()
+            self._watch()
+
+    def _report_inbound(self, name: str, edit: FilterEdit) -> None:
+        kind, client_id = ProblemKind.INBOUND_UNMATCHED, name.removesuffix(INBOUND).encode()
+        if not edit.unmatched:
+            self._problems.clear(kind, client_id)
+            return
+        text = (
+            f"The inbound patterns {_names(edit.replaced)} were replaced, and the new patterns "
+            f"{_names(edit.unmatched)} have matched no message yet. If a new pattern is mistyped, "
+            "correct it and restart. If the change is intended, nothing is wrong, and this report "
+            "ends when each new pattern has matched a message."
+        )
+        now_ms = self._router.committer.clock.now_ms()
+        self._problems.note(kind, client_id, text, now_ms, is_new=False)
 
     def _look_at(self, topic: bytes) -> None:
         for name, edit in self._edits.items():
-            if not edit.unmatched:
+            if not edit.unmatched or name.endswith(INBOUND):
                 continue
             if (after := edit.matched(topic)) != edit:
                 self._edits[name] = after

@@ -1,5 +1,6 @@
 """A mistyped filter of a sink, a bridge or ``subscribe`` is reported, and other edits are not."""
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -8,8 +9,9 @@ from broker_ext.admin.health import Health
 from broker_ext.admin.outbox import outbox_reissue
 from broker_ext.admin.problems import problems, problems_of
 from broker_ext.config.sinks import BridgeSettings, WebhookSettings
+from broker_ext.routing.replaced_filters import FILTER_EDITS
 from broker_ext.wire import Puback, Reason
-from tests.broker_ext.bridges.steps import bridged
+from tests.broker_ext.bridges.steps import bridged, connected, gateway, patterns
 from tests.broker_ext.inline import programs
 from tests.broker_ext.shards.in_process import sharded
 from tests.broker_ext.shards.short_timers import _quick_timers  # noqa: F401
@@ -112,14 +114,57 @@ async def test_a_replaced_filter_is_no_subscriber():
         assert not await broker.history()
 
 
-async def test_a_replaced_inbound_pattern_gets_one_warning(caplog):
+async def inbound_reports(broker):
+    rows = (await problems(broker.core))["problems"]
+    return {one["client_id"]: one["text"] for one in rows if one["kind"] == "inbound_unmatched"}
+
+
+async def test_a_mistyped_inbound_pattern_is_listed_until_it_is_corrected(caplog):
     async with running(**bridge("cmd/#", direction="in")) as broker:
-        for _ in range(2):
-            await broker.restart(**bridge("cmds/#", direction="in"))
-        await publish(broker, b"1", topic=b"cmd/1")
-        assert not await reported(broker)
-    (line,) = [one for one in caplog.messages if WARNING in one]
-    assert "bridge up (inbound) no longer forwards ['cmd/#']" in line
+        for typo in ("cdm/#", "cdm/#", "cnd/#"):
+            await broker.restart(**bridge(typo, direction="in"))
+            await publish(broker, b"local", topic=typo[:3].encode())
+            broker.clock.advance(ms=86_400_000)
+            text = (await inbound_reports(broker))["$bridge/up"]
+            assert f"['cmd/#'] were replaced, and the new patterns ['{typo}']" in text
+            assert not await reported(broker)
+        assert "bridge up (inbound) no longer forwards ['cmd/#']" in caplog.text
+        caplog.clear()
+        await broker.restart(**bridge("cmd/#", direction="in"))
+        assert not await inbound_reports(broker)
+        assert WARNING not in caplog.text
+
+
+@pytest.mark.parametrize("pattern", ["jobs/#", "$share/g/jobs/#"])
+async def test_an_intended_inbound_edit_is_healthy_and_ends_with_a_message(pattern):
+    more = {"direction": "in", "local_prefix": "hub/"}
+    async with running() as hub, gateway(hub, *patterns("cmd/#", **more)) as edge:
+        await connected(edge)
+        await edge.restart(bridges=bridged(hub.port, *patterns(pattern, **more)))
+        await connected(edge)
+        assert await inbound_reports(edge)
+        _, health = await Health(edge.core, Path(), lambda: True).ready()
+        assert {one["name"] for one in health["checks"] if one["state"] != "ok"} <= {"disk"}
+        await publish(hub, b"1", topic=b"jobs/1")
+        await until(lambda: not problems_of(edge.core, b"$bridge/up"))
+        assert edge.core.router.on_bridged is None
+        await edge.restart()
+        assert not await inbound_reports(edge)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [webhook, bridge_sink, bridge, partial(bridge, direction="in")],
+    ids=["webhook", "bridge_sink", "outbound", "inbound"],
+)
+async def test_a_mistake_at_the_upgrade_is_reported_and_its_correction_is_not(options, caplog):
+    async with running(**options("meter/#")) as broker:
+        await broker.core.committer.apply(FILTER_EDITS.put({}))  # 2.0.0 stores no edits
+        await broker.restart(**options("metre/#"))
+        assert "no longer forwards ['meter/#']" in caplog.text
+        caplog.clear()
+        await broker.restart(**options("meter/#"))
+        assert WARNING not in caplog.text
 
 
 @pytest.mark.thorough
