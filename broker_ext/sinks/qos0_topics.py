@@ -16,11 +16,17 @@ bad messages block all other devices. So only *probes* are slowed down:
 
 After a *refusal*, such as 404, 429 or 503, the message keeps its place, and its topic waits for
 PAUSE_MS. The cause may be the endpoint or only the message. Except after a 429, the message is
-dropped on either of two kinds of evidence:
+dropped if the endpoint has accepted other messages during REFUSALS_MAX of these waits.
 
-- The endpoint has accepted another message during REFUSALS_MAX of these waits.
-- The endpoint accepts a *follower*: a later message of the topic, which is sent right after every
-  REFUSALS_MAX-th refusal. An outage seldom ends between these two requests.
+A topic also tests the cause with a *follower*: the next message that it has not tried yet, sent
+right after a refusal. An outage seldom ends between these two requests, so an accepted follower
+ends the refused messages before it. At a rate limit that guess is often wrong, so the first
+follower comes only after FOLLOW_AFTER refusals. Once a status code has proved to concern single
+messages, followers come at once, until a retry succeeds after all. While retries succeed, topics
+may be competing for a rate limit, so a 503 proves nothing until it has lasted LIMITED_MAX waits.
+
+A wrong guess must not cost a long backlog. There, messages may overtake each other anyway, so the
+messages before an accepted follower get a last try. That makes frequent followers safe.
 
 These failures never pause the sink's stored messages.
 """
@@ -42,8 +48,10 @@ BUSY_TOPICS: Final = 5
 RATE_WINDOW_MS: Final = 60_000
 """The period that a rate limit is assumed to have at most."""
 REFUSALS_MAX: Final = 5
-SKIPPED_MAX: Final = 10
-"""How many refused messages a follower may overtake, and so the most that a wrong guess drops."""
+FOLLOW_AFTER: Final = 4
+LIMITED_MAX: Final = 30
+LIMITED_MS: Final = 5000
+"""How long a successful retry suggests a rate limit."""
 SUSPECTS_MAX: Final = 100
 """Beyond this number, the topic whose last failure is the oldest is forgotten."""
 REFUSED: Final = "the endpoint refuses them, but accepts other messages"
@@ -57,7 +65,10 @@ class _SuspectTopic:
     refusals: how many waits the topic has had.
     overtaken: in how many waits the endpoint has accepted another message.
     is_overtaken: the latest wait is one of those.
-    skipped: how many messages the latest follower has skipped.
+    skipped: how many followers have been refused.
+    refused: the number of the message that has begun the latest wait.
+    refusal: the status of that refusal, such as "HTTP 404".
+    last_try_below: the number of an accepted follower. Earlier messages have their last try.
     """
 
     due_ms: int = 0
@@ -65,6 +76,9 @@ class _SuspectTopic:
     overtaken: int = 0
     is_overtaken: bool = False
     skipped: int = 0
+    refused: int = -1
+    refusal: str = ""
+    last_try_below: int = 0
 
 
 class Qos0Topics:
@@ -86,8 +100,10 @@ class Qos0Topics:
         self._follower: Qos0Message | None = None
         self._follower_ms = 0
         """When the refusal has arrived that the follower is for."""
+        self._single_refusal = ""
+        """The status that has proved to concern single messages, or ""."""
         self._paused_until_ms = self._next_probe_ms = self._has_limit_until_ms = 0
-        self._errors = self._failed_topics = 0
+        self._errors = self._failed_topics = self._limited_until_ms = 0
         self._is_outage = False
 
     # ---------------------------------------------------------------------- what to send
@@ -127,8 +143,9 @@ class Qos0Topics:
         return follower in self._buffer.of_topic(follower.entry.topic)
 
     def _is_free(self, topic: bytes) -> bool:
-        if self._is_ordered or topic not in self._in_flight:
-            return True
+        return self._is_ordered or topic not in self._in_flight or self._has_backlog(topic)
+
+    def _has_backlog(self, topic: bytes) -> bool:
         return len(self._buffer.of_topic(topic)) > BACKLOG_MAX
 
     def _is_healthy_and_free(self, topic: bytes) -> bool:
@@ -162,18 +179,39 @@ class Qos0Topics:
         elif sent.failure in {Failure.NONE, Failure.REJECTED}:
             if sent.failure:
                 self._buffer.drop(1, sent.detail)
-            if is_follower:
-                self._buffer.drop_older(topic, lambda one: one.number < message.number, REFUSED)
-            self._suspects.pop(topic, None)
+            self._end_suspicion(message, now_ms, is_follower=is_follower)
             self._errors = self._failed_topics = self._next_probe_ms = 0
             self._is_outage = False
             self.note_answer(now_ms)
+        elif self._was_last_try(message, sent):
+            self._buffer.drop(1, REFUSED)
         else:
             suspect = self._note_error(topic, sent, now_ms)
+            suspect.skipped += is_follower and sent.is_refused
             if sent.is_refused:
                 self._note_refusal(message, suspect, sent, now_ms)
             else:
                 self._buffer.drop(1, sent.detail)
+
+    def _end_suspicion(self, answered: Qos0Message, now_ms: int, *, is_follower: bool) -> None:
+        topic = answered.entry.topic
+        if (suspect := self._suspects.pop(topic, None)) is None:
+            return
+        if is_follower:
+            self._single_refusal = suspect.refusal
+            if self._has_backlog(topic):
+                last_try = _SuspectTopic(refusal=suspect.refusal, last_try_below=answered.number)
+                self._suspects[topic] = last_try
+            else:
+                self._buffer.drop_older(topic, lambda one: one.number < answered.number, REFUSED)
+        elif answered.number == suspect.refused or answered.number < suspect.last_try_below:
+            self._single_refusal, self._limited_until_ms = "", now_ms + LIMITED_MS
+
+    def _was_last_try(self, message: Qos0Message, sent: SendResult) -> bool:
+        suspect = self._suspects.get(message.entry.topic)
+        if suspect is None or sent.retry_at_ms or sent.detail != suspect.refusal:
+            return False
+        return message.number < suspect.last_try_below
 
     def note_answer(self, now_ms: int) -> None:
         """Note that the destination has accepted or rejected a message of any QoS."""
@@ -213,10 +251,15 @@ class Qos0Topics:
         suspect.due_ms = max(suspect.due_ms, now_ms + PAUSE_MS, sent.retry_at_ms)
         if self._errors > 1 or sent.retry_at_ms:
             self.cause = sent.detail
-        if not is_new_wait or sent.failure is Failure.THROTTLED:
+        if is_new_wait:
+            suspect.refusals += 1
+            suspect.refused, suspect.refusal = message.number, sent.detail
+        is_limited = sent.failure is Failure.THROTTLED or (
+            sent.is_busy and now_ms < self._limited_until_ms and suspect.refusals < LIMITED_MAX
+        )
+        if is_limited or not is_new_wait:
             self._buffer.put_back(message)
             return
-        suspect.refusals += 1
         suspect.overtaken += suspect.is_overtaken
         suspect.is_overtaken = False
         if suspect.overtaken >= REFUSALS_MAX:
@@ -224,7 +267,13 @@ class Qos0Topics:
             suspect.due_ms = suspect.refusals = suspect.overtaken = suspect.skipped = 0
             return
         self._buffer.put_back(message)
-        waiting = self._buffer.of_topic(message.entry.topic)
-        if suspect.refusals % REFUSALS_MAX == 0 and len(waiting) > 1 and not self._probe:
-            suspect.skipped = suspect.skipped % min(len(waiting) - 1, SKIPPED_MAX) + 1
-            self._follower, self._follower_ms = waiting[suspect.skipped], now_ms
+        topic = message.entry.topic
+        waiting = self._buffer.of_topic(topic)
+        if len(waiting) > 1 and not self._probe and self._is_follower_due(topic, suspect):
+            suspect.skipped %= len(waiting) - 1
+            self._follower, self._follower_ms = waiting[suspect.skipped + 1], now_ms
+
+    def _is_follower_due(self, topic: bytes, suspect: _SuspectTopic) -> bool:
+        if suspect.refusal == self._single_refusal or suspect.refusals % FOLLOW_AFTER == 0:
+            return True
+        return suspect.refusals > FOLLOW_AFTER and self._has_backlog(topic)

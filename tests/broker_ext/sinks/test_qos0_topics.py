@@ -7,7 +7,7 @@ import pytest
 from broker_ext.sinks.policy import SendResult
 from broker_ext.sinks.qos0_buffer import Qos0Buffer, Qos0Message
 from broker_ext.sinks.qos0_policy import Qos0Policy
-from broker_ext.sinks.qos0_topics import BACKLOG_MAX, SKIPPED_MAX
+from broker_ext.sinks.qos0_topics import BACKLOG_MAX
 from broker_ext.sinks.webhook import result_of
 from storage.api import Entry
 
@@ -83,6 +83,11 @@ def test_a_burst_arrives_whole_at_a_rate_limit(rate, topics, status):
     assert webhook.requests - 200 <= 5 * 200 / rate
 
 
+def test_topics_that_compete_for_a_low_rate_limit_lose_nothing():
+    webhook = Webhook([n % 8 for n in range(100)], rate_limit(503, 1.3)).run(150)
+    assert sorted(webhook.accepted) == list(range(100))
+
+
 @pytest.mark.parametrize("retry_after_ms", [0, 30_000])
 @pytest.mark.parametrize("workers", [1, 4])
 def test_only_the_topic_that_gets_429_waits(workers, retry_after_ms):
@@ -101,17 +106,57 @@ def test_retry_after_pauses_all_topics_unless_it_may_concern_one(status, request
 
 @pytest.mark.parametrize("status", [404, 429, 500, 503])
 @pytest.mark.parametrize("topics", [1, 300])
-def test_an_outage_gets_about_one_request_a_second(topics, status):
+def test_an_outage_gets_one_or_two_requests_a_second(topics, status):
     webhook = Webhook([n % topics for n in range(600)], lambda *_: status).run(1)
     before = webhook.requests
-    assert 45 <= webhook.run(50).requests - before <= 60
+    assert (
+        45
+        <= webhook.run(50).requests - before
+        <= (100 if topics == 1 and status in {404, 503} else 60)
+    )
 
 
-@pytest.mark.parametrize("bad", [1, 2, SKIPPED_MAX])
+@pytest.mark.parametrize("bad", [1, 2, 10, 11, 25, 29])
 @pytest.mark.parametrize("status", [404, 503])
 def test_refused_messages_do_not_block_the_only_topic(status, bad):
     webhook = Webhook([1] * 30, lambda one, _: status if one.number < bad else 200, 1).run(60)
     assert (webhook.accepted, webhook.dropped) == (list(range(bad, 30)), bad)
+
+
+@pytest.mark.parametrize("workers", [1, 4])
+@pytest.mark.parametrize("every", [2, 5, 20])
+@pytest.mark.parametrize("status", [404, 503])
+def test_single_refused_messages_do_not_starve_their_topic(status, every, workers):
+    webhook = Webhook([], lambda one, _: 200 if one.number % every else status, workers)
+    for number in range(150):
+        webhook.buffer.add(Qos0Message(number, 0, 0, Entry(0, b"1", b"", 0)))
+        webhook.run(0.2).now_ms = 200 * (number + 1)
+        waits_s = 4 if number < 25 else 1.5
+        oldest = webhook.buffer.oldest
+        assert oldest is None or number - oldest.number < 5 * waits_s
+    assert webhook.run(2).accepted == [number for number in range(150) if number % every]
+
+
+@pytest.mark.parametrize("status", [404, 503])
+def test_a_long_backlog_survives_an_outage_that_ends_at_any_request(status):
+    for refusals in range(1, 60):
+        statuses = iter([status] * refusals)
+        webhook = Webhook([1] * 40, lambda *_, rest=statuses: next(rest, 200), 1).run(100)
+        assert sorted(webhook.accepted) == list(range(40))
+
+
+@pytest.mark.parametrize("status", [404, 503])
+def test_a_rate_limit_loses_nothing_after_a_single_refused_message(status):
+    limit = rate_limit(503, 10)
+    webhook = Webhook([1] * 200, lambda one, ms: limit(one, ms) if one.number else status, 1)
+    assert webhook.run(60).accepted == list(range(1, 200))
+
+
+def test_retry_after_of_a_429_pauses_no_topic_that_is_accepted_in_between():
+    def answer(message, _):
+        return 200 if message.entry.topic == b"0" else 429
+
+    assert len(Webhook([1, 0, 2, 0] * 10, answer, 1, 30_000).run(1).accepted) == 20
 
 
 @pytest.mark.parametrize("workers", [1, 4])
