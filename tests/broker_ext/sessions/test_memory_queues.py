@@ -107,6 +107,32 @@ async def test_a_queue_gives_way_first_after_30_s_without_moving(
         assert (len(await received(small)), len(await received(large))) == counts
 
 
+@pytest.mark.parametrize(("paused", "count", "size"), [(1, 20, 0), (8, 3, 10_000)])
+async def test_stuck_queues_that_hold_little_do_not_give_way_first(paused, count, size):
+    """Eight queues with the same pictures hold these pictures only once."""
+    async with running(max_inflight=1, max_total_queued_bytes=400_000) as broker:
+        small = [await broker.subscriber(b"%d" % n, b"a", clean=True) for n in range(paused)]
+        large = await broker.subscriber(b"large", b"b", clean=True)
+        source = await broker.connect(clean=True)
+        await source.deliver(b"a", *numbered(count, size))
+        broker.clock.advance(ms=40_000)
+        await source.deliver(b"b", *numbered(50, 10_000))
+        assert [await received(one) for one in small] == [numbered(count, size)] * paused
+        assert len(await received(large)) < 50
+
+
+async def test_small_stuck_queues_give_way_first_if_together_they_hold_much():
+    async with running(max_inflight=1, max_total_queued_bytes=200_000) as broker:
+        source = await broker.connect(clean=True)
+        for name in numbered(10):
+            await broker.subscriber(name, name, clean=True)
+            await source.deliver(name, *numbered(2, 10_000))
+        broker.clock.advance(ms=30_000)
+        large = await broker.subscriber(b"large", b"b", clean=True)
+        await source.deliver(b"b", *numbered(15, 10_000))
+        assert await received(large) == numbered(15, 10_000)
+
+
 async def test_the_messages_in_flight_of_a_dead_member_do_not_give_way():
     async with running(max_inflight=10, max_total_queued_bytes=25_000) as broker:
         await broker.subscriber(b"hung", b"$share/g/t", clean=True)
