@@ -345,6 +345,8 @@ def _why_value_twice(bridged, message):
     last = message.arrivals[-1].at
     if bridged.clears_retain and any(message.sent < one.begin < last for one in bridged.upsets):
         return NEXT_DOWNLOAD
+    if message.key in bridged.uplink.after_cut_fetch and _parkings(bridged, message):
+        return LEFT_OVER  # a parked copy cannot be told from a new message
     is_unmarked = any(message.sent < at < last for at in bridged.uplink.unmarked)
     return LEFT_OVER if is_unmarked or message.key in bridged.uplink.left_over else None
 

@@ -135,6 +135,7 @@ class Uplink:
     subscribes, pings: how many such packets it has seen.
     unmarked: when a retained message without DUP followed a fetch whose end the gateway missed.
     left_over: the keys of the retained messages that a cut fetch has left with their copy.
+    after_cut_fetch: the keys of the retained messages that may be copies from a cut fetch.
     sent_up: the key of each message that the gateway has sent, and when it first did.
     refusals: when the hub has refused a message.
     last_lost: the sender and the kind of the last packet that it has lost.
@@ -148,6 +149,7 @@ class Uplink:
         self.subscribes = self.pings = 0
         self.unmarked = []
         self.left_over = set()
+        self.after_cut_fetch = set()
         self.sent_up = {}
         self.refusals = []
         self.last_lost = None
@@ -232,8 +234,10 @@ class Uplink:
     def _follow_value(self, publish):
         """Record a retained message that arrives under two packet ids after a cut fetch."""
         key, (_, packet_id) = _key_of(publish), _topic_and_id(publish)
-        if self._cut_s < self._subscribed_s + FETCH_S and not publish[0] & 8:
-            self._behind_cut.setdefault(key, packet_id)
+        if self._cut_s < self._subscribed_s + FETCH_S:
+            self.after_cut_fetch.add(key)
+            if not publish[0] & 8:
+                self._behind_cut.setdefault(key, packet_id)
         if self._behind_cut.get(key, packet_id) != packet_id:
             self.left_over.add(key)
 
