@@ -39,9 +39,13 @@ UNUSED_S: Final = 7 * 86_400
 
 
 async def records_of(store: Store, kind: bytes) -> AsyncIterator[Consumer]:
-    """Iterate over the records whose client ids begin with ``kind``. Raises StoreError."""
-    after = kind
-    while page := await store.consumers(after, PAGE):
+    """Iterate over the records whose client ids begin with ``kind``. Raises StoreError.
+
+    The pages grow, because most kinds have few records, and the sessions follow them.
+    """
+    after, limit = kind, 1
+    while page := await store.consumers(after, limit):
+        limit = min(limit * 8, PAGE)
         for consumer in page:
             after = consumer.client_id
             if not after.startswith(kind):
