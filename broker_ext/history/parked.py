@@ -1,14 +1,17 @@
-"""Finds the records in which bridges have parked messages (``bridges.parking``)."""
+"""Creates and finds the records in which bridges have parked messages (``bridges.parking``)."""
 
 from __future__ import annotations
 
+import os
 from functools import partial
 from typing import Final, Literal
 
-from broker_ext.history.followers import records_of
+from broker_ext.history.followers import UNUSED_S, records_of
+from broker_ext.history.record import acquire
 from broker_ext.routing.private_copies import plain_topic
-from storage.api import Consumer, Snapshot, Store
-from storage.api.reports import BRIDGE, PARKED_IN, PARKED_OUT
+from broker_ext.routing.router import Router
+from storage.api import INCARNATION_BYTES, Consumer, Snapshot, Store
+from storage.api.reports import BRIDGE, DROPPED_INCARNATION, PARKED_IN, PARKED_OUT
 from storage.engine.owed import at_cursor
 
 _DIRECTIONS: Final[dict[bytes, Literal["outbound", "inbound"]]] = {
@@ -46,6 +49,19 @@ async def parked_filters(store: Store, parked: Snapshot, now_ms: int) -> list[st
         total = (await count(only=every)).messages
         names = [name for name in names if without[name] != total]
     return [plain_topic(name).decode() for name in names]
+
+
+async def create_record(
+    router: Router, client_id: bytes, user: bytes = b"", login: bytes = b""
+) -> Snapshot:
+    """Create a bridge's record or a parked record, which expires after a week."""
+    is_closed = client_id.endswith(PARKED_OUT)
+    incarnation = DROPPED_INCARNATION if is_closed else os.urandom(INCARNATION_BYTES)
+    acquired = await acquire(router, client_id, incarnation, user, expiry_s=UNUSED_S, login=login)
+    assert acquired.snapshot is not None
+    if is_parked(client_id):
+        router.parked.add(acquired.snapshot.consumer.id)
+    return acquired.snapshot
 
 
 async def parked_records(store: Store) -> list[Consumer]:
