@@ -38,6 +38,7 @@ from broker_ext.wire.properties import Property
 from tests.simulation.facts import Closed, Down, Got, Sent, Up
 from tests.simulation.oracle.evidence import key_of
 from tests.simulation.recording import Recording
+from tests.support.mqtt import REFUSES
 from tests.support.ports import HOST
 
 ANSWER_S: Final = 20.0
@@ -98,7 +99,7 @@ class World:
         """Record that the broker is up, at the first CONNACK of each process."""
         if not self._is_up:
             self._is_up = True
-            self.facts.add(Up, {})
+            self.facts.add(Up, REFUSES)
 
     def note_death(self, how: str) -> None:
         """The process is gone. how: a crash point, or "random"."""

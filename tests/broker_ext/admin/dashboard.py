@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -42,6 +43,7 @@ class Page:
 
     def __init__(self, driver: WebDriver) -> None:
         self.driver = driver
+        self._clicked_s = -math.inf
 
     def until(self, condition: Callable[[], Any]) -> Any:
         waiting = WebDriverWait(self.driver, TIMEOUT_S, 0.02, [StaleElementReferenceException])
@@ -92,14 +94,17 @@ class Page:
         return self.until(lambda: self.script(script, words, within))
 
     def click(self, words: str, within: str = "body") -> None:
-        """Click on a link or a button."""
+        """Click on a link or a button, late enough not to make a double click."""
+        time.sleep(max(self._clicked_s + DOUBLE_CLICK_S - time.monotonic(), 0))
         self.control(words, within).click()
+        self._clicked_s = time.monotonic()
 
     def act(self, words: str, within: str = "body") -> None:
         """Click on a button that changes something, late enough not to make a double click."""
         button = self.control(words, within)
         time.sleep(DOUBLE_CLICK_S)
         button.click()
+        self._clicked_s = time.monotonic()
 
     def double_click(self, words: str, within: str = "body") -> None:
         button = self.control(words, within)

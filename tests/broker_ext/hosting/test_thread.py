@@ -92,7 +92,9 @@ threading.Thread(target=web_server).start()
 def test_the_exit_stops_the_broker_normally_after_the_programs_last_thread(tmp_path):
     with program(tmp_path, run=OUTLIVES_MAIN) as (process, output):
         assert process.wait(TIMEOUT_S) == 0
-    assert output() == "opening\nhandled\nclosed\n"
+    opening, created, *rest = output().splitlines()
+    assert [opening, *rest] == ["opening", "handled", "closed"]
+    assert created.startswith("created a new store")
 
 
 @pytest.mark.campaign
