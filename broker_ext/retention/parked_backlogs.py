@@ -10,7 +10,7 @@ The store alone tells which backlogs are parked, so commands can also do this wi
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
@@ -39,6 +39,7 @@ class ParkedBacklog(NamedTuple):
     name: the name of the sink or bridge.
     messages: how many messages are queued, also in the outbox.
     patterns: the removed patterns of a bridge that match these messages.
+    is_configured: whether the bridge is still configured.
     """
 
     kind: Literal["sink", "bridge"]
@@ -46,6 +47,7 @@ class ParkedBacklog(NamedTuple):
     messages: int
     snapshot: Snapshot
     patterns: Sequence[str] = ()
+    is_configured: bool = False
 
     @property
     def is_removed(self) -> bool:
@@ -64,14 +66,19 @@ class ParkedBacklog(NamedTuple):
     @property
     def advice(self) -> str:
         """Why the messages are parked, and the cure."""
+        filters = ", ".join(map(repr, self.patterns))
         if (parked := parked_name(self.snapshot.consumer.client_id)) is None:
             cure = (
                 f"The {self.kind} is no longer configured, but still queues new messages. To "
                 f"deliver them, configure it under the name {self.name!r} again, and restart. "
                 "After a rename, that repeats what the new name has delivered meanwhile."
             )
+        elif not self.is_configured:
+            cure = (
+                "The bridge is no longer configured. To deliver them, configure it under the name "
+                f"{self.name!r} again, with an {parked[1]} pattern for {filters}, and restart."
+            )
         else:
-            filters = ", ".join(map(repr, self.patterns))
             cure = (
                 f"No {parked[1]} pattern of the bridge matches them. To deliver them, restore the "
                 f"pattern for {filters}, and restart."
@@ -83,21 +90,27 @@ class ParkedBacklog(NamedTuple):
 async def find_parked(store: Store, now_ms: int) -> list[ParkedBacklog]:
     """Return the parked backlogs, even if empty, earliest deadline first. Raises StoreError."""
     found: list[ParkedBacklog] = []
+    configured: set[bytes] = set()  # a bridge's own record comes before its parked records
     for prefix in (SINK_PREFIX, BRIDGE_PREFIX):
         async for record in records_of(store, prefix):
-            if record.deadline_ms is not None:
+            if record.deadline_ms is None:
+                configured.add(record.client_id)
+            else:
                 with suppress(RecordDamaged):  # `check` reports the damage
                     if (snapshot := await store.snapshot(record.client_id)) is not None:
-                        found.append(await _count(store, snapshot, now_ms))
+                        found.append(await _count(store, snapshot, now_ms, configured))
     return sorted((one for one in found if one.deadline_ms), key=lambda one: one.deadline_ms)
 
 
-async def _count(store: Store, snapshot: Snapshot, now_ms: int) -> ParkedBacklog:
+async def _count(
+    store: Store, snapshot: Snapshot, now_ms: int, configured: Container[bytes]
+) -> ParkedBacklog:
     client_id = snapshot.consumer.client_id
     messages = (await store.backlog(client_id, now_ms)).messages
     if parked := parked_name(client_id):
         patterns = await parked_filters(store, snapshot, now_ms)
-        return ParkedBacklog("bridge", parked[0], messages, snapshot, patterns)
+        is_configured = BRIDGE_PREFIX + parked[0].encode() in configured
+        return ParkedBacklog("bridge", parked[0], messages, snapshot, patterns, is_configured)
     if client_id.startswith(BRIDGE_PREFIX):
         name = text_of(client_id.removeprefix(BRIDGE_PREFIX))
         return ParkedBacklog("bridge", name, messages, snapshot)

@@ -259,6 +259,16 @@ async def test_outbound_messages_without_a_pattern_are_parked_beside_the_backlog
         assert (await broker.store.backlog(SESSION)).messages == 1
 
 
+async def test_the_advice_for_messages_without_a_pattern_names_their_removed_bridge(disk):
+    async with outage("bridge", disk) as (broker, options):
+        port = options["bridges"][0].addresses[0].port
+        await broker.restart(bridges=bridged(port, OUT | {"pattern": "alerts/b"}))
+        await broker.restart(bridges=())
+        (row,) = await problem_rows(broker)
+        assert "no longer configured" in row["text"]
+        assert "name 'up' again, with an outbound pattern for 'alerts/#'" in row["text"]
+
+
 async def test_inbound_messages_without_a_pattern_are_parked_until_their_deadline(broker, disk):
     async with gateway(broker, *patterns("cmd/#", direction="in"), backend=disk) as edge:
         await connected(edge)

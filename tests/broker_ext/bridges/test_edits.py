@@ -237,6 +237,63 @@ async def test_bridges_that_exchange_their_names_keep_their_backlogs(
         assert await losses(edge) == []
 
 
+@pytest.mark.parametrize("client_id", ["", "edge"])
+@pytest.mark.parametrize("slips", ["typo name", "typo name removal", "name removal", "name typo"])
+async def test_the_original_file_undoes_a_rename_among_other_slips(
+    broker, remote, disk, slips, client_id
+):
+    right, wrong = (OUT, IN), (OUT | {"pattern": "uot/#"}, IN | {"pattern": "ni/#"})
+    async with gateway(remote, *right, backend=disk, client_id=client_id) as edge:
+        first_id = bridge(edge).client_id
+        await publish(edge, b"out/a", b"1", b"2")
+        name, topics = "up", right
+        for slip in slips.split():
+            name, topics = "cloud" if slip == "name" else name, wrong if slip == "typo" else topics
+            edited = {name: options(remote.port, *topics, client_id=client_id)}
+            await edge.restart(bridges=() if slip == "removal" else bridges_settings(edited))
+        await edge.restart(bridges=bridged(remote.port, *right, client_id=client_id))
+        assert bridge(edge).client_id == first_id
+        assert await edge.snapshot(RENAMED) is await edge.snapshot(RENAMED + PARKED_OUT) is None
+        there = await broker.subscriber(b"b", b"#")
+        await edge.restart(bridges=bridged(broker.port, *right, client_id=client_id))
+        assert await there.payloads(2) == [b"1", b"2"]
+        assert (await edge.snapshot(SESSION)).consumer.expiry_s is None
+        assert await losses(edge) == []
+
+
+async def test_a_rename_after_a_removal_sends_the_retained_changes_of_that_time(broker, disk):
+    async with gateway(broker, OUT | {"qos": 0}, backend=disk) as edge:
+        await connected(edge)
+        await edge.restart(bridges=renamed(broker, OUT | {"qos": 0}))
+        await edge.restart(bridges=())
+        await publish(edge, b"out/a", b"changed", retain=True)
+        there = await broker.subscriber(b"b", b"#")
+        await edge.restart(bridges=bridged(broker.port, OUT | {"qos": 0}))
+        assert await there.payloads(1) == [b"changed"]
+        assert await edge.snapshot(RENAMED) is None
+
+
+@pytest.mark.parametrize("client_id", ["", "edge"])
+@pytest.mark.parametrize("change", [{"username": "b"}, {"addresses": ["mqtt://127.0.0.1:1"]}])
+async def test_the_first_name_gets_no_backlog_of_another_account(remote, change, client_id):
+    async with gateway(remote, client_id=client_id) as edge:
+        await publish(edge, b"out/a", b"x")
+        await edge.restart(bridges=renamed(remote, client_id=client_id))
+        await edge.restart(bridges=())
+        await edge.restart(bridges=bridged(remote.port, client_id=client_id, **change))
+        assert (await backlog(edge), await backlog(edge, RENAMED)) == (0, 1)
+
+
+@pytest.mark.parametrize("name", ["cloud", "third"])
+async def test_the_first_name_gets_no_backlog_of_a_bridge_that_is_still_configured(remote, name):
+    async with gateway(remote) as edge:
+        await publish(edge, b"out/a", b"x")
+        await edge.restart(bridges=renamed(remote))
+        both = {"up": options(remote.port, *patterns("log/#")), name: options(remote.port)}
+        await edge.restart(bridges=bridges_settings(both))
+        assert (await backlog(edge), await backlog(edge, BRIDGE_PREFIX + name.encode())) == (0, 1)
+
+
 @pytest.mark.promise("P5")
 async def test_a_renamed_bridge_completes_its_exchanges_and_sends_nothing_back(remote, disk):
     topics, more = [OUT | {"direction": "both"}], {"client_id": "edge", "inflight": 2}
