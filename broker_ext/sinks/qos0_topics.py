@@ -28,6 +28,11 @@ may be competing for a rate limit, so a 503 proves nothing until it has lasted L
 A wrong guess must not cost a long backlog. There, messages may overtake each other anyway, so the
 messages before an accepted follower get a last try. That makes frequent followers safe.
 
+An endpoint that *sheds load* answers 503 at random, so waiting would only build a backlog. While
+retries succeed, a 503 is therefore retried at once and slows nothing down. A rate limit or an
+outage refuses these retries too. Once such refusals exceed twice the accepted requests by
+EXCESS_MAX, only the rules above apply for RATE_WINDOW_MS.
+
 These failures never pause the sink's stored messages.
 """
 
@@ -52,6 +57,7 @@ FOLLOW_AFTER: Final = 4
 LIMITED_MAX: Final = 30
 LIMITED_MS: Final = 5000
 """How long a successful retry suggests a rate limit."""
+EXCESS_MAX: Final = 30
 SUSPECTS_MAX: Final = 100
 """Beyond this number, the topic whose last failure is the oldest is forgotten."""
 REFUSED: Final = "the endpoint refuses them, but accepts other messages"
@@ -63,16 +69,18 @@ class _SuspectTopic:
 
     due_ms: the end of the topic's wait.
     refusals: how many waits the topic has had.
+    retries: how many refusals were retried without a wait.
     overtaken: in how many waits the endpoint has accepted another message.
     is_overtaken: the latest wait is one of those.
     skipped: how many followers have been refused.
-    refused: the number of the message that has begun the latest wait.
+    refused: the number of the message that has begun the latest wait, or is retried at once.
     refusal: the status of that refusal, such as "HTTP 404".
     last_try_below: the number of an accepted follower. Earlier messages have their last try.
     """
 
     due_ms: int = 0
     refusals: int = 0
+    retries: int = 0
     overtaken: int = 0
     is_overtaken: bool = False
     skipped: int = 0
@@ -104,6 +112,7 @@ class Qos0Topics:
         """The status that has proved to concern single messages, or ""."""
         self._paused_until_ms = self._next_probe_ms = self._has_limit_until_ms = 0
         self._errors = self._failed_topics = self._limited_until_ms = 0
+        self._excess = self._no_shedding_until_ms = 0
         self._is_outage = False
 
     # ---------------------------------------------------------------------- what to send
@@ -181,10 +190,13 @@ class Qos0Topics:
                 self._buffer.drop(1, sent.detail)
             self._end_suspicion(message, now_ms, is_follower=is_follower)
             self._errors = self._failed_topics = self._next_probe_ms = 0
+            self._excess = max(self._excess - 2, 0)
             self._is_outage = False
             self.note_answer(now_ms)
         elif self._was_last_try(message, sent):
             self._buffer.drop(1, REFUSED)
+        elif not is_follower and self._is_shedding(topic, sent, now_ms):
+            self._retry_at_once(message, now_ms)
         else:
             suspect = self._note_error(topic, sent, now_ms)
             suspect.skipped += is_follower and sent.is_refused
@@ -213,6 +225,22 @@ class Qos0Topics:
             return False
         return message.number < suspect.last_try_below
 
+    def _is_shedding(self, topic: bytes, sent: SendResult, now_ms: int) -> bool:
+        if not sent.is_busy or sent.failure is Failure.THROTTLED or sent.retry_at_ms:
+            return False
+        if (suspect := self._suspects.get(topic)) and suspect.retries >= EXCESS_MAX:
+            return False  # the cause is the message
+        return self._no_shedding_until_ms <= now_ms < self._limited_until_ms
+
+    def _retry_at_once(self, message: Qos0Message, now_ms: int) -> None:
+        suspect = self._suspect(message.entry.topic)
+        suspect.retries += 1
+        suspect.refused = message.number
+        self._buffer.put_back(message)
+        self._excess += 1
+        if self._excess >= EXCESS_MAX:
+            self._excess, self._no_shedding_until_ms = 0, now_ms + RATE_WINDOW_MS
+
     def note_answer(self, now_ms: int) -> None:
         """Note that the destination has accepted or rejected a message of any QoS."""
         self.cause = ""
@@ -224,11 +252,16 @@ class Qos0Topics:
         self._paused_until_ms = max(self._paused_until_ms, now_ms + PAUSE_MS, sent.retry_at_ms)
         self.cause = sent.detail
 
-    def _note_error(self, topic: bytes, sent: SendResult, now_ms: int) -> _SuspectTopic:
-        is_new = topic not in self._suspects
+    def _suspect(self, topic: bytes) -> _SuspectTopic:
+        """Make a topic the latest suspect."""
         suspect = self._suspects[topic] = self._suspects.pop(topic, _SuspectTopic())
         if len(self._suspects) > SUSPECTS_MAX:
             del self._suspects[next(iter(self._suspects))]
+        return suspect
+
+    def _note_error(self, topic: bytes, sent: SendResult, now_ms: int) -> _SuspectTopic:
+        is_new = topic not in self._suspects
+        suspect = self._suspect(topic)
         self._errors += 1
         self._failed_topics += is_new
         if sent.is_busy and self._failed_topics >= BUSY_TOPICS:

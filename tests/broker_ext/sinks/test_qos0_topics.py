@@ -7,7 +7,7 @@ import pytest
 from broker_ext.sinks.policy import SendResult
 from broker_ext.sinks.qos0_buffer import Qos0Buffer, Qos0Message
 from broker_ext.sinks.qos0_policy import Qos0Policy
-from broker_ext.sinks.qos0_topics import BACKLOG_MAX
+from broker_ext.sinks.qos0_topics import BACKLOG_MAX, EXCESS_MAX
 from broker_ext.sinks.webhook import result_of
 from storage.api import Entry
 
@@ -80,7 +80,46 @@ def test_a_long_backlog_uses_several_workers_and_its_last_values_go_alone():
 def test_a_burst_arrives_whole_at_a_rate_limit(rate, topics, status):
     webhook = Webhook([n % topics for n in range(200)], rate_limit(status, rate)).run(300 / rate)
     assert sorted(webhook.accepted) == list(range(200))
-    assert webhook.requests - 200 <= 5 * 200 / rate
+    to_rule_out_shedding = 3 * EXCESS_MAX if status == 503 else 0
+    assert webhook.requests - 200 <= 5 * 200 / rate + to_rule_out_shedding
+
+
+@pytest.mark.parametrize("topics", [1, 8, 200])
+@pytest.mark.parametrize("rate", [10, 50])
+def test_a_lasting_rate_limit_with_503_does_not_multiply_the_requests(rate, topics):
+    webhook = Webhook([n % topics for n in range(1500)], rate_limit(503, rate)).run(300)
+    assert len(webhook.accepted) == 1500
+    assert webhook.requests - 1500 <= 5 * 1500 / rate + 3 * EXCESS_MAX
+
+
+@pytest.mark.parametrize("topics", [1, 20, 500])
+@pytest.mark.parametrize("share", [0.3, 0.5])
+def test_an_endpoint_that_sheds_load_keeps_up(share, topics):
+    """It gets 20 messages a second, and refuses a share of the requests at random."""
+    for seed in range(5):
+        chance = random.Random(seed)  # noqa: S311 - no secret
+        webhook = Webhook([], lambda *_, draw=chance.random: 503 if draw() < share else 200)
+        for number in range(500):
+            entry = Entry(0, b"%d" % (number % topics), b"", 0)
+            webhook.buffer.add(Qos0Message(number, 0, 0, entry))
+            webhook.run(0.05).now_ms = 50 * (number + 1)
+        assert sorted(webhook.run(1).accepted) == list(range(500))
+
+
+def test_a_message_that_always_gets_503_is_dropped_while_the_endpoint_sheds_load():
+    chance, tries = random.Random(1), []  # noqa: S311 - no secret
+
+    def answer(message, _):
+        if message.number == 100:
+            tries.append(message)
+        return 503 if message.number == 100 or chance.random() < 0.2 else 200
+
+    webhook = Webhook([], answer)
+    for number in range(1500):
+        webhook.buffer.add(Qos0Message(number, 0, 0, Entry(0, b"%d" % (number % 20), b"", 0)))
+        webhook.run(0.05).now_ms = 50 * (number + 1)
+    assert sorted(webhook.run(2).accepted) == [n for n in range(1500) if n != 100]
+    assert len(tries) < 3 * EXCESS_MAX
 
 
 def test_topics_that_compete_for_a_low_rate_limit_lose_nothing():
