@@ -95,7 +95,8 @@ async def test_a_pattern_that_is_removed_from_a_bridge_is_logged_once(broker, ca
         await edge.restart(bridges=bridged(broker.port, OUT))
         await connected(edge)
         assert await warnings(edge) == []
-        (line,) = logged(caplog)
+        replaced, line = logged(caplog)
+        assert "check them for a typing mistake" in replaced
         assert f"parks {5 * BACKLOG_MESSAGES} outbound message(s) of ['power/#']" in line
 
 
