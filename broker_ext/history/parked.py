@@ -14,6 +14,8 @@ from storage.api import INCARNATION_BYTES, Consumer, Snapshot, Store
 from storage.api.reports import BRIDGE, DROPPED_INCARNATION, PARKED_IN, PARKED_OUT
 from storage.engine.owed import at_cursor
 
+EXAMINED_MAX: Final = 5000
+"""Telling the filters' messages apart examines each message, and a start waits for that."""
 _DIRECTIONS: Final[dict[bytes, Literal["outbound", "inbound"]]] = {
     PARKED_OUT: "outbound",
     PARKED_IN: "inbound",
@@ -36,14 +38,16 @@ def is_parked(client_id: bytes) -> bool:
 async def parked_filters(store: Store, parked: Snapshot, now_ms: int) -> list[str]:
     """Return the removed filters that match parked messages: local if outbound, else remote.
 
+    For a large backlog, the list can also have removed filters without messages.
     Raises StoreError.
     """
     record, end = parked.consumer, parked.consumer.dropped
     positions = at_cursor(parked.subscriptions, record.cursor)
     names = [one.filter for one in positions if end is None or one.from_offset < end.last_offset(0)]
-    if len(names) > 1:
+    count = partial(store.backlog, record.client_id, now_ms)
+    size = (await count()).messages if end is None else end.last_offset(0) - record.cursor
+    if len(names) > 1 and size <= EXAMINED_MAX:
         every = {one.filter for one in positions}
-        count = partial(store.backlog, record.client_id, now_ms)
         # The total comes last, so that a message that is parked meanwhile hides no filter.
         without = {name: (await count(only=every - {name})).messages for name in names}
         total = (await count(only=every)).messages

@@ -479,6 +479,10 @@ async def test_the_cure_names_only_patterns_with_messages_and_ends_with_their_re
             await until(lambda: backlog(edge, INBOUND))
         await edge.core.parked.look()
         assert [sorted(one) for one in listed(edge)] == [["cmd/#"], ["up/#", "up/+"]]
+        with monkeypatch.context() as large:  # a large backlog is not examined
+            large.setattr("broker_ext.history.parked.EXAMINED_MAX", 0)
+            await edge.core.parked.look()
+        assert {"idle/#", "up/#", "up/+"} <= set(listed(edge)[-1])
         await edge.restart(bridges=bridged(remote.port, *correct))
         await until(lambda: not listed(edge))
 
