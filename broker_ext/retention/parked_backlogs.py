@@ -31,6 +31,8 @@ from storage.commit.queues import LEASE_MS
 
 PARKED_LOOK_S: Final = 10.0
 """The interval of ``ParkedBacklogs.look``."""
+FIRST_LOOK_S: Final = 1.0
+"""How long a start waits for the count, which reads each message that is not indexed yet."""
 
 
 class ParkedBacklog(NamedTuple):
@@ -164,6 +166,12 @@ class ParkedBacklogs:
         self._problems = losses.events.problems
         self._first_deadline_ms = FOREVER_MS
         self.current: list[ParkedBacklog] = []
+
+    async def look_briefly(self) -> None:
+        """Look, but leave a slow count to the next ``look``. Raises StoreError."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_LOOK_S):
+                await self.look()
 
     async def look(self) -> None:
         """Count the backlogs, and update their problems. Raises StoreError."""

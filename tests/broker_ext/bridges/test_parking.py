@@ -1,5 +1,6 @@
 """Messages that no pattern matches after an edit are parked, and return when a pattern matches."""
 
+import asyncio
 import json
 import os
 import shutil
@@ -461,6 +462,20 @@ async def test_a_pattern_that_returns_while_it_is_drained_is_subscribed_anew(bro
         await connected(edge)
         assert await granted() == 1
         await in_time(edge, lambda: edge.core.retained.get(b"cmd/mode"), broker)
+
+
+async def test_a_start_does_not_wait_for_a_slow_count(remote, disk, monkeypatch):
+    async def never_ends(*_):
+        await asyncio.Event().wait()
+
+    async with gateway(remote, *patterns("meter/#"), backend=disk) as edge:
+        await publish(edge, b"meter/1", b"parked")
+        with monkeypatch.context() as slow:
+            slow.setattr("broker_ext.retention.parked_backlogs.FIRST_LOOK_S", 0.01)
+            slow.setattr("broker_ext.retention.parked_backlogs._count", never_ends)
+            await edge.restart(bridges=bridged(remote.port, *patterns("metre/#")))
+        await edge.core.parked.look()
+        assert listed(edge) == [["meter/#"]]
 
 
 async def test_the_cure_names_only_patterns_with_messages_and_ends_with_their_return(
