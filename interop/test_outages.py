@@ -145,7 +145,7 @@ class FailingLogins(Site):
     async def cause(self):
         (self.folder / "database").rename(self.folder / "moved")
         for _ in range(2):
-            with pytest.raises(AssertionError, match="Connack"):
+            with pytest.raises(AssertionError, match="closed the connection"):
                 await self.log_in(b"returning")
 
     async def repair(self):

@@ -79,7 +79,7 @@ def test_a_child_keeps_neither_the_lock_nor_the_port_nor_a_connection(tmp_path):
         Device(listening_port(output), "camera") as camera,
     ):
         camera.deliver("a", b"")
-        wait_until(lambda: "working" in output())
+        wait_until(lambda: "working\n" in output())
         camera.deliver("the/parent/still/serves", b"")
         with pytest.raises(StoreLocked):
             DirectoryLock(tmp_path / "data").acquire()
@@ -94,7 +94,7 @@ def test_ctrl_c_ends_the_program_and_its_daemon_without_a_traceback(tmp_path):
     with program(tmp_path, run=KEEPS_A_WORKER) as (process, output):
         with Device(listening_port(output), "camera") as camera:
             camera.deliver("a", b"")
-        wait_until(lambda: "working" in output())
+        wait_until(lambda: "working\n" in output())
         os.killpg(process.pid, signal.SIGINT)
         assert process.wait(TIMEOUT_S) == 0
     assert "Traceback" not in output()

@@ -67,7 +67,7 @@ def test_a_child_keeps_no_lock_of_the_database_after_a_kill(tmp_path):
     with program(tmp_path, run=CHORES) as (process, output):
         with Device(listening_port(output), "office") as office:
             office.deliver("fork", b"")
-        wait_until(lambda: "working" in output())
+        wait_until(lambda: "working\n" in output())
         process.kill()
         process.wait()
         assert (tmp_path / "data" / "history.sqlite-wal").exists()

@@ -71,7 +71,7 @@ broker.run(main())
 def test_sigterm_cancels_main_while_the_broker_still_runs(tmp_path):
     run = MAIN.format(work="print('working', flush=True); await asyncio.Event().wait()")
     with program(tmp_path, run=run) as (process, output):
-        wait_until(lambda: "working" in output())
+        wait_until(lambda: "working\n" in output())
         process.terminate()
         assert process.wait(TIMEOUT_S) == 0
     assert output().endswith("ended\nclosed\n")
@@ -80,7 +80,7 @@ def test_sigterm_cancels_main_while_the_broker_still_runs(tmp_path):
 def test_a_second_signal_ends_a_program_that_blocks_the_event_loop(tmp_path):
     run = MAIN.format(work="print('working', flush=True); time.sleep(600)")
     with program(tmp_path, run=run) as (process, output):
-        wait_until(lambda: "working" in output())
+        wait_until(lambda: "working\n" in output())
         process.send_signal(signal.SIGINT)
         # Repeated, because a signal that another thread receives does not interrupt the sleep.
         wait_until(lambda: process.terminate() or process.poll() is not None)
@@ -127,7 +127,7 @@ running.run(configuration.serving_config({"listeners": listeners}, admin="off"))
 
 def test_a_second_signal_also_ends_serve_if_a_plugin_blocks_the_event_loop(tmp_path):
     with program(tmp_path, run=BLOCKED_SERVE) as (process, output):
-        wait_until(lambda: "working" in output())
+        wait_until(lambda: "working\n" in output())
         wait_until(lambda: process.terminate() or process.poll() is not None)
         assert process.returncode == 1
 
