@@ -2,8 +2,7 @@
 
 import asyncio
 import datetime as dt
-import socket
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,6 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker_ext.access.subjects import end_of
-from broker_ext.wire import Connack, Connect, encode
 from tests.broker_ext.access.deployment import (
     DAY,
     MTLS,
@@ -25,6 +23,7 @@ from tests.broker_ext.access.deployment import (
 )
 from tests.broker_ext.access.refused import CRL
 from tests.broker_ext.access.tls import by_openssl, listening, openssl, refusal
+from tests.broker_ext.access.tls_sessions import connect_over_tls
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -103,16 +102,7 @@ async def test_an_expired_certificate_cannot_resume_its_tls_session(ca, version,
     tls = ca.issue("device")
     tls.maximum_version = type(tls.maximum_version)[version]
 
-    def connect(port, session=None):
-        with (
-            suppress(OSError),
-            socket.create_connection(("127.0.0.1", port), 20) as plain,
-            tls.wrap_socket(plain, server_hostname="localhost", session=session) as client,
-        ):
-            client.sendall(encode(Connect(4, b"id")))
-            if client.recv(4) == encode(Connack(False)):
-                return client.session, client.session_reused
-        return None
+    connect = partial(connect_over_tls, tls)
 
     async with listening(**MTLS) as broker:
         session, _ = await asyncio.to_thread(connect, broker.port())

@@ -1,9 +1,8 @@
 """Mutual TLS: which clients are admitted, as which user, and how failures are reported."""
 
 import asyncio
-import socket
 import ssl
-from contextlib import suppress
+from functools import partial
 
 import pytest
 import websockets
@@ -25,6 +24,7 @@ from tests.broker_ext.access.deployment import (
     write,
 )
 from tests.broker_ext.access.tls import listening, refusal
+from tests.broker_ext.access.tls_sessions import connect_over_tls
 
 pytestmark = pytest.mark.thorough
 
@@ -128,16 +128,7 @@ async def test_a_reloaded_crl_disconnects_and_refuses_only_the_revoked(ca):
 async def test_a_revoked_client_cannot_resume_its_tls_session(ca):
     tls = ca.issue("lost")
 
-    def connect(port, session=None):
-        with (
-            suppress(OSError),
-            socket.create_connection(("127.0.0.1", port), 20) as plain,
-            tls.wrap_socket(plain, server_hostname="localhost", session=session) as client,
-        ):
-            client.sendall(encode(Connect(4, b"id")))
-            if client.recv(4) == encode(Connack(False)):
-                return client.session, client.session_reused
-        return None
+    connect = partial(connect_over_tls, tls)
 
     async with with_tls(crl_file="ca.crl") as broker:
         session, _ = await asyncio.to_thread(connect, broker.port())
