@@ -16,13 +16,16 @@ from storage.topics.filters import intersection
 
 AS_WRITTEN: Final = "# as written"
 CONFIRMATION: Final = re.compile(r"#\s*as\s+written\.?$", re.IGNORECASE)
+_DISABLED_RULE: Final = r"#[#\s]*(topic|pattern)\s+((read|write|readwrite|deny)\s|\S*[/#])"
+NO_GAP: Final = re.compile(f"{CONFIRMATION.pattern}|{_DISABLED_RULE}", re.IGNORECASE)
+"""The comments that begin no new section. A commented-out rule belongs to the lines above it."""
 
 
 class AclLine(NamedTuple):
     """A line that is neither blank nor a comment.
 
     is_confirmed: AS_WRITTEN stands above the line.
-    follows_gap: a blank line or another comment stands above the line.
+    follows_gap: a blank line, or a comment that does not match NO_GAP, stands above the line.
     """
 
     number: int
@@ -103,7 +106,7 @@ _NAMING_LEVEL: Final = re.compile(r"[^/]*%[uc][^/]*")
 
 
 def acl_lines(numbered: Iterable[tuple[int, str]]) -> list[AclLine]:
-    """Describe the numbered lines of a file, which have no other comments than confirmations."""
+    """Describe the numbered lines of a file, whose comments all match NO_GAP."""
     lines = []
     previous_number, is_confirmed, follows_gap = 0, False, False
     for number, text in numbered:
@@ -111,7 +114,7 @@ def acl_lines(numbered: Iterable[tuple[int, str]]) -> list[AclLine]:
         previous_number = number
         if CONFIRMATION.match(text):
             is_confirmed = True
-        else:
+        elif not text.startswith("#"):
             lines.append(AclLine(number, text, is_confirmed, follows_gap))
             is_confirmed = follows_gap = False
     return lines
@@ -191,7 +194,8 @@ def _among_users(lines: Sequence[AclLine]) -> Iterator[tuple[int, Doubt]]:
 def confirmed(text: str) -> str:
     """Return the text of a generated ACL file, with AS_WRITTEN above each doubtful line."""
     lines = dict(enumerate(text.split("\n"), start=1))
-    rules = [(n, line.strip()) for n, line in lines.items() if line.strip()[:1] not in ("", "#")]
-    for line, _ in doubtful_lines(acl_lines(rules)):
+    stripped = ((n, line.strip()) for n, line in lines.items())
+    kept = [(n, line) for n, line in stripped if line[:1] not in ("", "#") or NO_GAP.match(line)]
+    for line, _ in doubtful_lines(acl_lines(kept)):
         lines[line.number] = f"{AS_WRITTEN}\n{lines[line.number]}"
     return "\n".join(lines.values())

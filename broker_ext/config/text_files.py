@@ -90,14 +90,16 @@ def read_lines(
 
     has_trailing_comments: whether " #" may begin a comment. The lines keep that part, which may
         fail ``is_text``.
-    kept_comment: matches the comment lines that are yielded, too.
+    kept_comment: matches the comment lines that are yielded, too. They may fail ``is_text``.
     Raises ValueError.
     """
     for number, raw in enumerate(_LINE_END.split(_decoded(file)), start=1):
         line = raw.strip(BLANKS)
-        if (line and not line.startswith("#")) or (kept_comment and kept_comment.match(line)):
+        if line and not line.startswith("#"):
             if not is_text(re.split(r"\s#", line)[0] if has_trailing_comments else line):
                 raise _not_utf8(file, number)
+            yield number, line
+        elif kept_comment and kept_comment.match(line):
             yield number, line
 
 

@@ -7,6 +7,7 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from broker_ext.access.acl import read_acl
+from broker_ext.access.acl_doubts import confirmed
 from broker_ext.access.identities import read_denied_users
 from broker_ext.config.text_files import NAMED_LINES_MAX
 from tests.broker_ext.access.deployment import write
@@ -51,6 +52,9 @@ def refused_lines(text):
         "\n# whatever is not listed\npattern deny #",
         "\npattern read public/#\npattern write status/%u",
         "# for all users\npattern read public/#\npattern read news",
+        "# pattern rules\npattern read public/#",
+        "# for all users\n#pattern read old/#\npattern read public/#",
+        "#topic read old/#\n\npattern read public/#",
         "\npattern deny public/keys\npattern read public/#",
         "\npattern deny plant/+/keys\npattern read plant/%u/#",
         "topic #\npattern deny $SYS/#",
@@ -79,6 +83,21 @@ def test_a_closing_denial_that_cancels_a_pattern_is_refused(grant):
 @pytest.mark.parametrize("gap", ["", "#topic readwrite old/#"])
 def test_a_gap_does_not_excuse_a_pattern_as_the_only_rule_of_a_user(gap):
     assert refused_lines(f"{USERS}user backend\n{gap}\npattern readwrite #") == [8]
+
+
+@pytest.mark.parametrize(
+    "old", ["#topic readwrite old", "# topic old/#", "## pattern read old/#", "#topic #"]
+)
+def test_a_commented_out_rule_does_not_end_the_lines_of_a_user(old):
+    text = f"{USERS}{old}\npattern readwrite new/#"
+    assert refused_lines(text) == [7]
+    assert not refusal(confirmed(text))
+
+
+def test_a_commented_out_rule_need_not_be_utf_8():
+    file = write("acl", "")
+    file.write_bytes(f"{USERS}#topic read k\xfcche/#\n".encode("latin-1"))
+    assert read_acl(file).of(b"bob", b"id").may_receive(b"plant/1")
 
 
 def test_a_sentence_that_begins_like_the_comment_confirms_nothing():
