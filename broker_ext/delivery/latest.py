@@ -2,7 +2,8 @@
 
 These are the queues of clean sessions, of groups of clean sessions, and of unstored QoS 0 messages.
 A new message replaces the queued message of its topic, even if the queue is full. The older message
-is dropped only if the new message is accepted, so the subscriber always gets one of the two.
+is dropped only if the new message is accepted, so the subscriber gets one of the two, unless the
+queue then gives way at ``max_total_queued_bytes``.
 """
 
 from __future__ import annotations

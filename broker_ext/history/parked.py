@@ -15,7 +15,7 @@ from storage.api.reports import BRIDGE, DROPPED_INCARNATION, PARKED_IN, PARKED_O
 from storage.engine.owed import at_cursor
 
 EXAMINED_MAX: Final = 5000
-"""Telling the filters' messages apart examines each message, and a start waits for that."""
+"""Telling the filters' messages apart examines each message, once for each filter."""
 _DIRECTIONS: Final[dict[bytes, Literal["outbound", "inbound"]]] = {
     PARKED_OUT: "outbound",
     PARKED_IN: "inbound",
@@ -35,18 +35,20 @@ def is_parked(client_id: bytes) -> bool:
     return parked_name(client_id) is not None
 
 
-async def parked_filters(store: Store, parked: Snapshot, now_ms: int) -> list[str]:
+async def parked_filters(store: Store, parked: Snapshot, messages: int, now_ms: int) -> list[str]:
     """Return the removed filters that match parked messages: local if outbound, else remote.
 
     For a large backlog, the list can also have removed filters without messages.
+
+    messages: the size of the record's backlog.
     Raises StoreError.
     """
     record, end = parked.consumer, parked.consumer.dropped
     positions = at_cursor(parked.subscriptions, record.cursor)
     names = [one.filter for one in positions if end is None or one.from_offset < end.last_offset(0)]
-    count = partial(store.backlog, record.client_id, now_ms)
-    size = (await count()).messages if end is None else end.last_offset(0) - record.cursor
+    size = messages if end is None else end.last_offset(0) - record.cursor
     if len(names) > 1 and size <= EXAMINED_MAX:
+        count = partial(store.backlog, record.client_id, now_ms)
         every = {one.filter for one in positions}
         # The total comes last, so that a message that is parked meanwhile hides no filter.
         without = {name: (await count(only=every - {name})).messages for name in names}

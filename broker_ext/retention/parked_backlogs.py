@@ -110,7 +110,7 @@ async def _count(
     client_id = snapshot.consumer.client_id
     messages = (await store.backlog(client_id, now_ms)).messages
     if parked := parked_name(client_id):
-        patterns = await parked_filters(store, snapshot, now_ms)
+        patterns = await parked_filters(store, snapshot, messages, now_ms)
         is_configured = BRIDGE_PREFIX + parked[0].encode() in configured
         return ParkedBacklog("bridge", parked[0], messages, snapshot, patterns, is_configured)
     if client_id.startswith(BRIDGE_PREFIX):
