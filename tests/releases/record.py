@@ -15,6 +15,7 @@ directory of a broker that was killed, its backup, its keys, and what its own co
 `crashed` is for 0.8.0 alone: it does the same with crashed.py.
 `deployed` is for 0.9.0 alone: it does the same with deployed.py.
 `replayed` is for 0.10.0 alone: it does the same with replayed.py.
+`parked` is for 2.1.0 alone: it leaves a gateway with parked messages in both directions.
 
 Format 3 was recorded from commit 5b06100. Each later format was recorded from its first release in
 ``RELEASES`` of tests/broker_ext/cluster/releases.py.
@@ -33,7 +34,7 @@ from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.releases import bridged, messages, notices, surface, traffic
+from tests.releases import bridged, messages, notices, parked, surface, traffic
 from tests.releases.deployment import Deployment
 
 FIXTURES = Path(__file__).with_name("fixtures")
@@ -106,12 +107,12 @@ def record_notices(python, folder):
     archive_store(deployment, "plain", asyncio.run(notices.fill(deployment)), FIXTURES / "notices")
 
 
-def record_bridged(python, folder):
-    gateway, hub = (Deployment(folder / name, "sqlite", python) for name in ("gateway", "hub"))
-    for directory in (gateway.folder, hub.folder, FIXTURES / "bridged"):
+def record_gateway(job, fill, python, folder, deployed=Deployment):
+    gateway, hub = (deployed(folder / name, "sqlite", python) for name in ("gateway", "hub"))
+    for directory in (gateway.folder, hub.folder, FIXTURES / job):
         directory.mkdir(exist_ok=True)
-    asyncio.run(bridged.fill(gateway, hub))
-    archive_store(gateway, "plain", {}, FIXTURES / "bridged")
+    asyncio.run(fill(gateway, hub))
+    archive_store(gateway, "plain", {}, FIXTURES / job)
 
 
 def fill_and_archive(deployment, variant, job):
@@ -154,7 +155,10 @@ if __name__ == "__main__":
             "replayed": partial(record_new_stores, "replayed"),
             "commands": record_commands,
             "notices": record_notices,
-            "bridged": record_bridged,
+            "bridged": partial(record_gateway, "bridged", bridged.fill),
+            "parked": partial(
+                record_gateway, "parked", parked.fill, deployed=parked.LastingDeployment
+            ),
             "surface": record_surface,
         }
         jobs[sys.argv[1]](sys.argv[2], Path(scratch))
