@@ -31,7 +31,8 @@ messages before an accepted follower get a last try. That makes frequent followe
 An endpoint that *sheds load* answers 503 at random, so waiting would only build a backlog. While
 retries succeed, a 503 is therefore retried at once and slows nothing down. A rate limit or an
 outage refuses these retries too. Once such refusals exceed twice the accepted requests by
-EXCESS_MAX, only the rules above apply for RATE_WINDOW_MS.
+EXCESS_MAX, only the rules above apply for LIMITED_MS. If that happens again right afterwards, the
+cause is no brief outage, and they apply for RATE_WINDOW_MS.
 
 These failures never pause the sink's stored messages.
 """
@@ -112,14 +113,10 @@ class Qos0Topics:
         """The status that has proved to concern single messages, or ""."""
         self._paused_until_ms = self._next_probe_ms = self._has_limit_until_ms = 0
         self._errors = self._failed_topics = self._limited_until_ms = 0
-        self._excess = self._no_shedding_until_ms = 0
+        self._excess, self._no_shedding_until_ms = 0, -LIMITED_MS
         self._is_outage = False
 
     # ---------------------------------------------------------------------- what to send
-
-    def is_suspect(self, topic: bytes) -> bool:
-        """Return whether the last message of a topic has failed."""
-        return topic in self._suspects
 
     def next_message(self, now_ms: int) -> Qos0Message | None:
         """Return the message that may be sent next, if there is one."""
@@ -171,6 +168,11 @@ class Qos0Topics:
             self._probe = message
 
     # ------------------------------------------------------------- what follows a result
+
+    def suggests_limit(self, topic: bytes, sent: SendResult, now_ms: int) -> bool:
+        """Return whether a result that is not noted yet may come from a rate limit."""
+        is_new = sent.is_busy and topic not in self._suspects
+        return is_new and not self._is_shedding(topic, sent, now_ms)
 
     def end_send(self, message: Qos0Message, sent: SendResult, now_ms: int) -> None:
         """Note the result of a send. A message that has failed is dropped or put back."""
@@ -239,7 +241,9 @@ class Qos0Topics:
         self._buffer.put_back(message)
         self._excess += 1
         if self._excess >= EXCESS_MAX:
-            self._excess, self._no_shedding_until_ms = 0, now_ms + RATE_WINDOW_MS
+            is_again = now_ms < self._no_shedding_until_ms + LIMITED_MS
+            self._no_shedding_until_ms = now_ms + (RATE_WINDOW_MS if is_again else LIMITED_MS)
+            self._excess = 0
 
     def note_answer(self, now_ms: int) -> None:
         """Note that the destination has accepted or rejected a message of any QoS."""

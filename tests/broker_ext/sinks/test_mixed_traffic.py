@@ -1,0 +1,46 @@
+"""An endpoint's 503s beside traffic of both QoS levels: only a rate limit may pause the sink."""
+
+import random
+
+import pytest
+
+from tests.broker_ext.sinks.mixed_traffic import Traffic, run
+from tests.broker_ext.sinks.test_qos0_topics import rate_limit
+
+BUSY, FAST = Traffic(50, 10), Traffic(50, 50)
+MANY_TOPICS, ONE_TOPIC = Traffic(20, 5, topics=500), Traffic(20, 5, topics=1)
+
+
+def shedding(share, outage_s=0):
+    """Refuse a share of the requests at random, and all during an outage from the tenth second."""
+    chance = random.Random(1)  # noqa: S311 - no secret
+    return lambda at_s: 503 if 10 < at_s < 10 + outage_s or chance.random() < share else 200
+
+
+def limited(status, rate):
+    answer = rate_limit(status, rate)
+    return lambda at_s: answer(None, 1000 * at_s)
+
+
+@pytest.mark.parametrize("outage_s", [0, 5])
+@pytest.mark.parametrize("share", [0.02, 0.2])
+@pytest.mark.parametrize("traffic", [BUSY, FAST, MANY_TOPICS, ONE_TOPIC], ids=str)
+def test_random_refusals_stall_neither_qos(traffic, share, outage_s):
+    result = run(traffic, shedding(share, outage_s))
+    assert result.qos0.share > 0.99
+    assert result.qos1.share > 0.9  # the others await their retry
+    assert max(result.qos0.median_s, result.qos1.median_s) < 1
+
+
+@pytest.mark.parametrize("status", [429, 503])
+@pytest.mark.parametrize("topics", [1, 50])
+def test_readings_beyond_a_rate_limit_cost_alarms_no_attempt(status, topics):
+    result = run(Traffic(50, 1, topics), limited(status, 10))
+    assert (result.qos1.share, result.qos1.retried) == (1, 0)
+    assert result.requests < 2 * 10 * 60
+
+
+def test_qos_0_continues_after_a_429_although_a_stored_message_is_always_in_flight():
+    traffic = Traffic(10, 100, takes_s=0.2, workers=64)
+    result = run(traffic, lambda at_s: 429 if 10 < at_s < 11 else 200)
+    assert result.qos0.median_s < 0.5
