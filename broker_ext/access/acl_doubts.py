@@ -155,8 +155,9 @@ def _first_invisible(text: str) -> str:
 def _among_users(lines: Sequence[AclLine]) -> Iterator[tuple[int, Doubt]]:
     """Yield the number and the doubt of each pattern that seems to be meant for one user.
 
-    A pattern after a gap ends the lines of a user, unless that user has no lines yet, or the
-    pattern is a denial that limits no pattern. A closing denial of all must cancel no pattern.
+    A pattern after a gap ends the lines of a user, unless that user has no lines yet or has further
+    `topic` lines, or the pattern is a denial that limits no pattern. A closing denial of all must
+    cancel no pattern.
     """
 
     @cache
@@ -168,7 +169,7 @@ def _among_users(lines: Sequence[AclLine]) -> Iterator[tuple[int, Doubt]]:
     def is_granted(name: str, keyword: str) -> bool:
         return any(intersection(name.encode(), one) is not None for one in grants(keyword))
 
-    is_under_user = False
+    is_under_user, enclosed = False, set(_above_topic_lines(lines))
     below_first_user = dropwhile(lambda line: not line.text.startswith("user"), lines)
     for previous, line in pairwise(below_first_user):
         is_first_rule = previous.text.startswith("user")
@@ -185,10 +186,20 @@ def _among_users(lines: Sequence[AclLine]) -> Iterator[tuple[int, Doubt]]:
             continue
         is_for_all = denies_all or bool(_NAMING_LEVEL.search(name))
         may_be_common = is_granted(name, "pattern") if access == "deny" else not is_first_rule
-        if line.follows_gap and (is_for_all or may_be_common):
+        if line.follows_gap and line.number not in enclosed and (is_for_all or may_be_common):
             is_under_user = False
         elif not is_for_all and (access != "deny" or is_granted(name, "topic")):
             yield line.number, _OVERRULED if access == "deny" else _FOR_EVERYBODY
+
+
+def _above_topic_lines(lines: Sequence[AclLine]) -> Iterator[int]:
+    """Yield the number of each line that a `topic` line follows before the next `user` line."""
+    is_above = False
+    for line in reversed(lines):
+        if line.text.startswith(("topic", "user")):
+            is_above = line.text.startswith("topic")
+        elif is_above:
+            yield line.number
 
 
 def confirmed(text: str) -> str:

@@ -94,6 +94,13 @@ def test_a_commented_out_rule_does_not_end_the_lines_of_a_user(old):
     assert not refusal(confirmed(text))
 
 
+@pytest.mark.parametrize("gap", ["", "# secrets too"])
+def test_a_gap_does_not_excuse_a_pattern_between_the_topic_lines_of_a_user(gap):
+    text = f"{USERS}{gap}\npattern readwrite secret/#\n"
+    assert refused_lines(f"{text}topic read logs/#") == [7]
+    assert not refusal(f"{text}user carol\ntopic read logs/#")
+
+
 def test_a_commented_out_rule_need_not_be_utf_8():
     file = write("acl", "")
     file.write_bytes(f"{USERS}#topic read k\xfcche/#\n".encode("latin-1"))
