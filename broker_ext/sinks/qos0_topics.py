@@ -1,100 +1,74 @@
-"""Chooses the topic whose QoS 0 message a sink sends next. This module does no I/O.
+"""Chooses the QoS 0 message that a sink sends next. This module does no I/O.
 
 A webhook sends one message of a topic at a time, so that the receiver ends with the latest value.
-A topic with more than BACKLOG_MAX waiting messages may use several workers, to catch up.
+A topic with a *backlog*, which is more than BACKLOG_MAX waiting messages, gives up that order to
+catch up: it uses several workers, and its messages pass those that wait after a refusal.
 
-A message that fails is dropped, unless a webhook has certainly not processed it. Sending on through
-an outage could therefore drop every message. But pausing after each failure would let one device's
-bad messages block all other devices. So only *probes* are slowed down:
+A message that fails is dropped, unless it was *refused*, as with 404, 429 or 503. The cause of a
+refusal may be chance, the endpoint or the message, and the rules need not know which:
 
-- A topic whose last message has failed is *suspect*, and its messages are probes.
-- If many topics have failed without a success in between, every message is a probe.
-- One probe is in flight at a time. After ERRORS_BEFORE_PAUSE failures in a row, a probe follows
-  PAUSE_MS after the last failure.
-- If BUSY_TOPICS topics get a 429 or 503 in a row, the endpoint has a rate limit, and all topics
-  pause. For RATE_WINDOW_MS, one more such topic is enough, so that few requests are wasted.
+- The message is repeated at once, up to QUICK_RETRIES times, and then after waits that double
+  from WAIT_MS to WAIT_MS_MAX.
+- It is dropped once newer messages have been accepted during OVERTAKEN_MAX of these waits. A wait
+  does not count while the endpoint is *unstable*: it has just accepted such a late repeat, as a
+  rate limit does.
+- After a 429 or a Retry-After, the whole topic waits instead, and nothing is dropped.
 
-After a *refusal*, such as 404, 429 or 503, the message keeps its place, and its topic waits for
-PAUSE_MS. The cause may be the endpoint or only the message. Except after a 429, the message is
-dropped if the endpoint has accepted other messages during REFUSALS_MAX of these waits.
+Sending on through an outage could drop every message, or flood the endpoint. But pausing after each
+failure would let one device's bad messages block all other devices. So only *probes* slow down:
 
-A topic also tests the cause with a *follower*: the next message that it has not tried yet, sent
-right after a refusal. An outage seldom ends between these two requests, so an accepted follower
-ends the refused messages before it. At a rate limit that guess is often wrong, so the first
-follower comes only after FOLLOW_AFTER refusals. Once a status code has proved to concern single
-messages, followers come at once, until a retry succeeds after all. While retries succeed, topics
-may be competing for a rate limit, so a 503 proves nothing until it has lasted LIMITED_MAX waits.
+- After several failures in a row, each repeat is a probe, and so is each message of a topic that
+  has just failed. If further topics fail too, every message is a probe.
+- One probe is in flight at a time, PAUSE_MS after the last failure. Any success ends that.
+- The *patience* is how many more refusals that takes. It grows whenever refusals end without a
+  pause, so it stays high for random refusals, and low at a rate limit.
 
-A wrong guess must not cost a long backlog. There, messages may overtake each other anyway, so the
-messages before an accepted follower get a last try. That makes frequent followers safe.
+The oldest message is repeated first, and may be bad. So while nothing is accepted, a *follower* is
+sent right after its refusal. Every FOLLOW_AFTER waits, that may be a later message of a topic
+without a backlog. If it is accepted, the topic's earlier messages are dropped, to keep the order.
+An outage seldom ends between the two requests.
 
-An endpoint that *sheds load* answers 503 at random, so waiting would only build a backlog. While
-retries succeed, a 503 is therefore retried at once and slows nothing down. A rate limit or an
-outage refuses these retries too. Once such refusals exceed twice the accepted requests by
-EXCESS_MAX, only the rules above apply for LIMITED_MS. If that happens again right afterwards, the
-cause is no brief outage, and they apply for RATE_WINDOW_MS.
-
-These failures never pause the sink's stored messages.
+These failures never pause the sink's stored messages. Before you change a rule, compare the results
+of ``tests/broker_ext/sinks/mixed_traffic.py``.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
-from typing import Final
+from itertools import islice
+from typing import Final, TypeVar
 
 from broker_ext.sinks.policy import ERRORS_BEFORE_PAUSE, SendResult
 from broker_ext.sinks.qos0_buffer import Qos0Buffer, Qos0Message
 from storage.api.outbox import Failure
 
+_Value = TypeVar("_Value")
+
 BACKLOG_MAX: Final = 10
 PAUSE_MS: Final = 1000
+QUICK_RETRIES: Final = 3
+WAIT_MS: Final = 50
+WAIT_MS_MAX: Final = 800
+"""Less than a second, because an idle sink looks at its messages only once a second."""
+OVERTAKEN_MAX: Final = 4
+PATIENCE_MIN: Final = 2
+PATIENCE_MAX: Final = 20
+PATIENCE_GAIN: Final = 3
 OUTAGE_TOPICS: Final = 20
-BUSY_TOPICS: Final = 5
-RATE_WINDOW_MS: Final = 60_000
-"""The period that a rate limit is assumed to have at most."""
-REFUSALS_MAX: Final = 5
 FOLLOW_AFTER: Final = 4
-LIMITED_MAX: Final = 30
-LIMITED_MS: Final = 5000
-"""How long a successful retry suggests a rate limit."""
-EXCESS_MAX: Final = 30
-SUSPECTS_MAX: Final = 100
-"""Beyond this number, the topic whose last failure is the oldest is forgotten."""
+FOLLOWER_TRIES: Final = 3
+"""A follower that is refused by chance must not be passed, which would drop it."""
+PASSED_MAX: Final = 100
+"""How many refused messages of its topic a message can pass. This limits the cost of a search."""
+TOPICS_MAX: Final = 100
+"""How many topics with failures are remembered."""
 REFUSED: Final = "the endpoint refuses them, but accepts other messages"
-
-
-@dataclass(slots=True)
-class _SuspectTopic:
-    """A topic whose last message has failed.
-
-    due_ms: the end of the topic's wait.
-    refusals: how many waits the topic has had.
-    retries: how many refusals were retried without a wait.
-    overtaken: in how many waits the endpoint has accepted another message.
-    is_overtaken: the latest wait is one of those.
-    skipped: how many followers have been refused.
-    refused: the number of the message that has begun the latest wait, or is retried at once.
-    refusal: the status of that refusal, such as "HTTP 404".
-    last_try_below: the number of an accepted follower. Earlier messages have their last try.
-    """
-
-    due_ms: int = 0
-    refusals: int = 0
-    retries: int = 0
-    overtaken: int = 0
-    is_overtaken: bool = False
-    skipped: int = 0
-    refused: int = -1
-    refusal: str = ""
-    last_try_below: int = 0
 
 
 class Qos0Topics:
     """The order and the failures of the QoS 0 topics of one sink.
 
-    is_ordered: the destination gets concurrent sends in order. A message that has failed must not
-        be sent again, because newer messages were sent.
+    is_ordered: the destination gets concurrent sends in order.
     cause: the failure that makes messages wait, or "".
     """
 
@@ -103,214 +77,200 @@ class Qos0Topics:
         self._buffer = buffer
         self._is_ordered = is_ordered
         self._in_flight: Counter[bytes] = Counter()
-        self._suspects: dict[bytes, _SuspectTopic] = {}
-        """In the order of their last failures, so that the topics take turns to probe."""
+        self._refused: dict[bytes, int] = {}
+        """The topics that may have refused messages, each with the end of its own wait, or 0.
+        They are in the order of their last refusals."""
+        self._suspects: dict[bytes, None] = {}
+        """The topics whose latest new message has failed."""
         self._probe: Qos0Message | None = None
         self._follower: Qos0Message | None = None
         self._follower_ms = 0
         """When the refusal has arrived that the follower is for."""
-        self._single_refusal = ""
-        """The status that has proved to concern single messages, or ""."""
-        self._paused_until_ms = self._next_probe_ms = self._has_limit_until_ms = 0
-        self._errors = self._failed_topics = self._limited_until_ms = 0
-        self._excess, self._no_shedding_until_ms = 0, -LIMITED_MS
+        self._paused_until_ms = self._next_probe_ms = 0
+        self._errors = self._failed_topics = 0
+        self._answered_ms = self._unstable_until_ms = 0
+        self._patience = PATIENCE_MAX
+        self._newest = -1
+        """The highest number of an accepted message."""
         self._is_outage = False
 
     # ---------------------------------------------------------------------- what to send
 
+    @property
+    def is_slowed(self) -> bool:
+        """Whether so many requests have failed in a row that there are probes."""
+        return self._next_probe_ms > 0
+
     def next_message(self, now_ms: int) -> Qos0Message | None:
         """Return the message that may be sent next, if there is one."""
-        if self._may_follow(now_ms):
-            return self._follower
-        healthy = self._buffer.first(self._is_healthy_and_free)
-        if healthy and not self.may_send(healthy, now_ms):
+        if now_ms < self._paused_until_ms or (self._is_outage and self._probe):
             return None
-        if healthy and self._is_outage:  # a run of bad topics only looks like an outage
-            return healthy
-        heads = (one[0] for one in map(self._buffer.of_topic, self._suspects) if one)
-        probe = next((one for one in heads if self.may_send(one, now_ms)), None)
-        return min(healthy, probe) if healthy and probe else healthy or probe
+        if (follower := self._follower) and not self._probe:
+            is_in_time = now_ms < self._follower_ms + PAUSE_MS // 10 and self._is_silent(now_ms)
+            if is_in_time and follower in self._buffer.of_topic(follower.entry.topic):
+                return follower
+            self._follower = None
+        if self._is_outage and now_ms < self._next_probe_ms:
+            return None
+        ready = [self._ready(topic, now_ms) for topic in self._refused]
+        ready.append(self._buffer.first(lambda topic: self._is_ready(topic, now_ms)))
+        return min(filter(None, ready), default=None)
 
     def may_send(self, message: Qos0Message, now_ms: int) -> bool:
         """Return whether the oldest message of a topic may be sent."""
-        topic = message.entry.topic
-        if now_ms < self._paused_until_ms or not self._is_free(topic):
-            return False
-        if (suspect := self._suspects.get(topic)) and now_ms < suspect.due_ms:
-            return False
-        may_probe = self._probe is None and now_ms >= self._next_probe_ms
-        return may_probe or not self._is_probe(topic)
+        is_paused = now_ms < self._paused_until_ms
+        return not is_paused and self._ready(message.entry.topic, now_ms) is message
 
-    def _may_follow(self, now_ms: int) -> bool:
-        follower = self._follower
-        is_in_time = self._paused_until_ms <= now_ms < self._follower_ms + PAUSE_MS // 10
-        if follower is None or self._probe or not is_in_time:
-            return False
-        return follower in self._buffer.of_topic(follower.entry.topic)
+    def _is_ready(self, topic: bytes, now_ms: int) -> bool:
+        return topic not in self._refused and self._ready(topic, now_ms) is not None
 
-    def _is_free(self, topic: bytes) -> bool:
-        return self._is_ordered or topic not in self._in_flight or self._has_backlog(topic)
+    def _ready(self, topic: bytes, now_ms: int) -> Qos0Message | None:
+        """Return the first message of a topic that may be sent."""
+        has_backlog = self._has_backlog(topic)
+        is_free = self._is_ordered or has_backlog or topic not in self._in_flight
+        if not is_free or now_ms < self._refused.get(topic, 0):
+            return None
+        may_probe = not self.is_slowed or (self._probe is None and now_ms >= self._next_probe_ms)
+        for one in islice(self._buffer.of_topic(topic), PASSED_MAX if has_backlog else 1):
+            if one.due_ms <= now_ms and (may_probe or not self._is_probe(one)):
+                return one
+            if not one.refusals:
+                break
+        return None
 
     def _has_backlog(self, topic: bytes) -> bool:
         return len(self._buffer.of_topic(topic)) > BACKLOG_MAX
 
-    def _is_healthy_and_free(self, topic: bytes) -> bool:
-        return topic not in self._suspects and self._is_free(topic)
+    def _is_probe(self, message: Qos0Message) -> bool:
+        is_doubtful = message.refusals > 0 or message.entry.topic in self._suspects
+        return self._is_outage or (self.is_slowed and is_doubtful)
 
-    def _is_probe(self, topic: bytes) -> bool:
-        return self._is_outage or topic in self._suspects
+    def _choose_follower(self, refused: Qos0Message, now_ms: int) -> Qos0Message | None:
+        """Return the message that is most likely to be accepted, if the refused one is bad."""
+        untried = self._buffer.first(lambda t: t not in self._refused and t not in self._in_flight)
+        if untried:
+            return untried
+        free = (t for t, ms in self._refused.items() if ms <= now_ms and t not in self._in_flight)
+        return next(filter(None, (self._follower_in(topic, refused) for topic in free)), None)
+
+    def _follower_in(self, topic: bytes, refused: Qos0Message) -> Qos0Message | None:
+        waiting, tries = list(self._buffer.of_topic(topic)), FOLLOWER_TRIES
+        if self._has_backlog(topic):  # newest first: a device may have sent many bad messages
+            waiting[:-BACKLOG_MAX], tries = reversed(waiting[:-BACKLOG_MAX]), 1
+        elif refused.waits % FOLLOW_AFTER and not any(one.overtaken for one in waiting):
+            del waiting[1:]
+        others = (one for one in waiting if one is not refused)
+        return min(others, key=lambda one: one.refusals // tries, default=None)
 
     def begin_send(self, message: Qos0Message) -> None:
         """Take a message from the buffer."""
         self._buffer.remove(message)
         self._in_flight[message.entry.topic] += 1
-        if self._is_probe(message.entry.topic):
+        if message is self._follower or self._is_probe(message):
             self._probe = message
 
     # ------------------------------------------------------------- what follows a result
 
-    def suggests_limit(self, topic: bytes, sent: SendResult, now_ms: int) -> bool:
-        """Return whether a result that is not noted yet may come from a rate limit."""
-        is_new = sent.is_busy and topic not in self._suspects
-        return is_new and not self._is_shedding(topic, sent, now_ms)
-
     def end_send(self, message: Qos0Message, sent: SendResult, now_ms: int) -> None:
         """Note the result of a send. A message that has failed is dropped or put back."""
-        topic, is_follower = message.entry.topic, message is self._follower
+        topic, is_probe = message.entry.topic, message is self._probe
+        is_follower = message is self._follower
         self._in_flight[topic] -= 1
         if not self._in_flight[topic]:
             del self._in_flight[topic]
-        if message is self._probe:
+        if is_probe:
             self._probe = self._follower = None
-        if sent.failure is Failure.EXPIRED:
-            return
         if sent.is_unreachable:
             self._buffer.put_back(message)
             self._pause(sent, now_ms)
         elif sent.failure in {Failure.NONE, Failure.REJECTED}:
             if sent.failure:
                 self._buffer.drop(1, sent.detail)
-            self._end_suspicion(message, now_ms, is_follower=is_follower)
-            self._errors = self._failed_topics = self._next_probe_ms = 0
-            self._excess = max(self._excess - 2, 0)
-            self._is_outage = False
-            self.note_answer(now_ms)
-        elif self._was_last_try(message, sent):
-            self._buffer.drop(1, REFUSED)
-        elif not is_follower and self._is_shedding(topic, sent, now_ms):
-            self._retry_at_once(message, now_ms)
-        else:
-            suspect = self._note_error(topic, sent, now_ms)
-            suspect.skipped += is_follower and sent.is_refused
+            if is_follower and len(self._buffer.of_topic(topic)) < BACKLOG_MAX:
+                self._buffer.drop_older(topic, lambda one: one.number < message.number, REFUSED)
+            if self._errors and (is_follower or not is_probe):
+                self._patience = min(self._patience + PATIENCE_GAIN, PATIENCE_MAX)
+            self._note_answer(message, now_ms)
+        elif sent.failure is not Failure.EXPIRED:
+            if sent.retry_at_ms or not self._seems_bad(message, now_ms):
+                self._note_error(message, sent, now_ms)
             if sent.is_refused:
-                self._note_refusal(message, suspect, sent, now_ms)
+                self._note_refusal(message, sent, now_ms, is_follower=is_follower)
             else:
                 self._buffer.drop(1, sent.detail)
+        waiting = self._buffer.of_topic(topic)
+        if not (waiting and waiting[0].refusals) and self._refused.get(topic, 0) <= now_ms:
+            self._refused.pop(topic, None)
 
-    def _end_suspicion(self, answered: Qos0Message, now_ms: int, *, is_follower: bool) -> None:
-        topic = answered.entry.topic
-        if (suspect := self._suspects.pop(topic, None)) is None:
-            return
-        if is_follower:
-            self._single_refusal = suspect.refusal
-            if self._has_backlog(topic):
-                last_try = _SuspectTopic(refusal=suspect.refusal, last_try_below=answered.number)
-                self._suspects[topic] = last_try
-            else:
-                self._buffer.drop_older(topic, lambda one: one.number < answered.number, REFUSED)
-        elif answered.number == suspect.refused or answered.number < suspect.last_try_below:
-            self._single_refusal, self._limited_until_ms = "", now_ms + LIMITED_MS
+    def _note_answer(self, message: Qos0Message, now_ms: int) -> None:
+        self._newest, self._answered_ms = max(self._newest, message.number), now_ms
+        if message.refusals > QUICK_RETRIES:
+            self._unstable_until_ms = now_ms + PAUSE_MS
+        self._patience = max(self._patience, PATIENCE_MIN)
+        self._suspects.pop(message.entry.topic, None)
+        self._errors = self._failed_topics = self._next_probe_ms = 0
+        self._is_outage, self.cause = False, ""
 
-    def _was_last_try(self, message: Qos0Message, sent: SendResult) -> bool:
-        suspect = self._suspects.get(message.entry.topic)
-        if suspect is None or sent.retry_at_ms or sent.detail != suspect.refusal:
-            return False
-        return message.number < suspect.last_try_below
+    def _is_silent(self, now_ms: int) -> bool:
+        return now_ms >= self._answered_ms + WAIT_MS_MAX
 
-    def _is_shedding(self, topic: bytes, sent: SendResult, now_ms: int) -> bool:
-        if not sent.is_busy or sent.failure is Failure.THROTTLED or sent.retry_at_ms:
-            return False
-        if (suspect := self._suspects.get(topic)) and suspect.retries >= EXCESS_MAX:
-            return False  # the cause is the message
-        return self._no_shedding_until_ms <= now_ms < self._limited_until_ms
-
-    def _retry_at_once(self, message: Qos0Message, now_ms: int) -> None:
-        suspect = self._suspect(message.entry.topic)
-        suspect.retries += 1
-        suspect.refused = message.number
-        self._buffer.put_back(message)
-        self._excess += 1
-        if self._excess >= EXCESS_MAX:
-            is_again = now_ms < self._no_shedding_until_ms + LIMITED_MS
-            self._no_shedding_until_ms = now_ms + (RATE_WINDOW_MS if is_again else LIMITED_MS)
-            self._excess = 0
-
-    def note_answer(self, now_ms: int) -> None:
-        """Note that the destination has accepted or rejected a message of any QoS."""
-        self.cause = ""
-        for suspect in self._suspects.values():
-            # After the wait, an answer may only show that a rate limit has capacity again.
-            suspect.is_overtaken |= now_ms < suspect.due_ms
+    def _seems_bad(self, failed: Qos0Message, now_ms: int) -> bool:
+        """Return whether a message keeps failing, although the endpoint works."""
+        is_working = now_ms >= self._unstable_until_ms and not self._is_silent(now_ms)
+        return failed.refusals > QUICK_RETRIES and is_working
 
     def _pause(self, sent: SendResult, now_ms: int) -> None:
         self._paused_until_ms = max(self._paused_until_ms, now_ms + PAUSE_MS, sent.retry_at_ms)
         self.cause = sent.detail
 
-    def _suspect(self, topic: bytes) -> _SuspectTopic:
-        """Make a topic the latest suspect."""
-        suspect = self._suspects[topic] = self._suspects.pop(topic, _SuspectTopic())
-        if len(self._suspects) > SUSPECTS_MAX:
-            del self._suspects[next(iter(self._suspects))]
-        return suspect
-
-    def _note_error(self, topic: bytes, sent: SendResult, now_ms: int) -> _SuspectTopic:
-        is_new = topic not in self._suspects
-        suspect = self._suspect(topic)
+    def _note_error(self, message: Qos0Message, sent: SendResult, now_ms: int) -> None:
+        topic, is_throttled = message.entry.topic, sent.failure is Failure.THROTTLED
+        is_new = not message.refusals and topic not in self._suspects
+        if not message.refusals:
+            _put_last(self._suspects, topic, None)
         self._errors += 1
         self._failed_topics += is_new
-        if sent.is_busy and self._failed_topics >= BUSY_TOPICS:
-            self._has_limit_until_ms = now_ms + RATE_WINDOW_MS
-        is_at_limit = is_new and sent.is_busy and now_ms < self._has_limit_until_ms
-        self._is_outage |= is_at_limit or self._failed_topics >= OUTAGE_TOPICS
-        if self._errors >= ERRORS_BEFORE_PAUSE:
+        is_further_topic = is_new and self._failed_topics > 1
+        self._patience = max(self._patience - sent.is_refused, 0)
+        # Patience is for chance. A 429 is deliberate, and an error has dropped its message.
+        is_failing = self._errors >= ERRORS_BEFORE_PAUSE and (is_throttled or not sent.is_refused)
+        if is_failing or not self._patience or self._failed_topics >= OUTAGE_TOPICS:
             self._next_probe_ms, self.cause = now_ms + PAUSE_MS, sent.detail
+            self._is_outage |= sent.is_busy and is_further_topic
+            self._is_outage |= self._failed_topics >= OUTAGE_TOPICS
         # The Retry-After of a 429 may concern one device, until a second topic gets it too.
-        is_for_all = self._is_outage or (is_new and self._failed_topics > 1)
-        is_asked = sent.retry_at_ms and (is_for_all or sent.failure is not Failure.THROTTLED)
-        if is_asked or is_at_limit:
+        if sent.retry_at_ms and (self._is_outage or is_further_topic or not is_throttled):
             self._pause(sent, now_ms)
-        return suspect
 
     def _note_refusal(
-        self, message: Qos0Message, suspect: _SuspectTopic, sent: SendResult, now_ms: int
+        self, message: Qos0Message, sent: SendResult, now_ms: int, *, is_follower: bool
     ) -> None:
-        is_new_wait = now_ms >= suspect.due_ms  # else a concurrent send or a follower has failed
-        suspect.due_ms = max(suspect.due_ms, now_ms + PAUSE_MS, sent.retry_at_ms)
-        if self._errors > 1 or sent.retry_at_ms:
-            self.cause = sent.detail
-        if is_new_wait:
-            suspect.refusals += 1
-            suspect.refused, suspect.refusal = message.number, sent.detail
-        is_limited = sent.failure is Failure.THROTTLED or (
-            sent.is_busy and now_ms < self._limited_until_ms and suspect.refusals < LIMITED_MAX
-        )
-        if is_limited or not is_new_wait:
-            self._buffer.put_back(message)
-            return
-        suspect.overtaken += suspect.is_overtaken
-        suspect.is_overtaken = False
-        if suspect.overtaken >= REFUSALS_MAX:
+        topic, due_ms = message.entry.topic, max(now_ms + PAUSE_MS, sent.retry_at_ms)
+        is_asked_to_wait = sent.failure is Failure.THROTTLED or sent.retry_at_ms > 0
+        _put_last(self._refused, topic, due_ms if is_asked_to_wait else self._refused.get(topic, 0))
+        is_overtaken = self._newest > max(message.number, message.newest)
+        is_stable = now_ms >= self._unstable_until_ms
+        message = message._replace(refusals=message.refusals + 1, newest=self._newest)
+        if is_asked_to_wait:
+            if self._errors > 1 or sent.retry_at_ms:
+                self.cause = sent.detail
+        elif message.refusals > QUICK_RETRIES or self.is_slowed:
+            overtaken = message.overtaken + (is_overtaken and message.waits > 0 and is_stable)
+            due_ms = now_ms + min(WAIT_MS << min(message.waits, 16), WAIT_MS_MAX)
+            message = message._replace(due_ms=due_ms, waits=message.waits + 1, overtaken=overtaken)
+        if message.overtaken >= OVERTAKEN_MAX:
             self._buffer.drop(1, REFUSED)
-            suspect.due_ms = suspect.refusals = suspect.overtaken = suspect.skipped = 0
+            self._patience = PATIENCE_MAX  # the endpoint was not the cause
             return
         self._buffer.put_back(message)
-        topic = message.entry.topic
-        waiting = self._buffer.of_topic(topic)
-        if len(waiting) > 1 and not self._probe and self._is_follower_due(topic, suspect):
-            suspect.skipped %= len(waiting) - 1
-            self._follower, self._follower_ms = waiting[suspect.skipped + 1], now_ms
+        if message.waits > 1 and self._is_silent(now_ms) and not (is_follower or self._probe):
+            self.cause = sent.detail
+            self._follower, self._follower_ms = self._choose_follower(message, now_ms), now_ms
 
-    def _is_follower_due(self, topic: bytes, suspect: _SuspectTopic) -> bool:
-        if suspect.refusal == self._single_refusal or suspect.refusals % FOLLOW_AFTER == 0:
-            return True
-        return suspect.refusals > FOLLOW_AFTER and self._has_backlog(topic)
+
+def _put_last(topics: dict[bytes, _Value], topic: bytes, value: _Value) -> None:
+    """Make a topic the latest of a table, and forget the earliest if the table is full."""
+    topics.pop(topic, None)
+    topics[topic] = value
+    if len(topics) > TOPICS_MAX:
+        del topics[next(iter(topics))]

@@ -1,7 +1,7 @@
 """Sends QoS 0 and QoS 1 messages through a real dispatcher, in virtual time."""
 
 import random
-from collections.abc import Callable
+from statistics import median
 from typing import NamedTuple
 
 from broker_ext.sinks.policy import SendResult
@@ -23,13 +23,14 @@ class Traffic(NamedTuple):
 
 
 class Arrivals(NamedTuple):
-    """What became of the messages of one QoS. A missing message has an infinite delay.
+    """What became of the messages of one QoS. Only messages that are not bad count.
 
     retried: how many messages have used up an attempt.
     """
 
     share: float
     median_s: float
+    longest_s: float
     retried: int
 
 
@@ -40,9 +41,9 @@ class Result(NamedTuple):
 
 
 class MixedSink(VirtualSink):
-    """``answer`` maps the time in seconds to a status code."""
+    """``answer`` maps the time in seconds and a message's number to a status code."""
 
-    def __init__(self, traffic, answer: Callable[[float], int], loop, chance):
+    def __init__(self, traffic, answer, loop, chance):
         scenario = Scenario([], [], workers=traffic.workers, takes_s=traffic.takes_s)
         super().__init__(scenario, loop, chance)
         self.answer, self.last_stored, self.retried = answer, 0, set()
@@ -68,29 +69,37 @@ class MixedSink(VirtualSink):
         self.requests += 1
         if outgoing.attempt > 1:
             self.retried.add(outgoing.id)
-        if (status := self.answer(self.loop.ms / 1000)) == 200:
+        if (status := self.answer(self.loop.ms / 1000, outgoing.id)) == 200:
             self.delivered_s[outgoing.id] = self.loop.ms / 1000
         await self.loop.sleep(self.scenario.takes_s)
         return SendResult() if status == 200 else result_of(status)
 
 
-def run(traffic, answer, seconds=60, seed=1):
-    """Publish at random moments, and stop three seconds after the last, as a broker would."""
+def run(traffic, answer, seconds=60, seed=1, bad=0, bad_status=503):
+    """Publish at random moments, and stop 15 seconds after the last.
+
+    bad: the share of the messages that always get ``bad_status``.
+    """
     loop, chance = VirtualLoop(), random.Random(seed)  # noqa: S311 - no secret
     rates = enumerate((traffic.qos0, traffic.qos1))
     levels = [qos for qos, rate in rates for _ in range(round(rate * seconds))]
     published = list(enumerate(sorted((chance.uniform(0, seconds), qos) for qos in levels), 1))
+    refused = {number for number, _ in published if chance.random() < bad}
+
+    def status(at_s, number):
+        return bad_status if (own := answer(at_s)) == 200 and number in refused else own
+
     with in_virtual_time(loop, chance):
-        sink = MixedSink(traffic, answer, loop, chance)
+        sink = MixedSink(traffic, status, loop, chance)
         for number, (at_s, qos) in published:
             loop.run(1 + int(1000 * at_s))
             sink.offer(number, str(chance.randrange(traffic.topics)), qos)
-        loop.run(1000 * (seconds + 3))
+        loop.run(1000 * (seconds + 15))
 
     def arrivals(level):
-        times = {number: at_s for number, (at_s, qos) in published if qos == level}
-        delays = sorted(sink.delivered_s.get(n, float("inf")) - at_s for n, at_s in times.items())
-        share = len(times.keys() & sink.delivered_s.keys()) / len(times)
-        return Arrivals(share, delays[len(delays) // 2], len(times.keys() & sink.retried))
+        times = {n: at_s for n, (at_s, qos) in published if qos == level and n not in refused}
+        delays = [sink.delivered_s[n] - at_s for n, at_s in times.items() if n in sink.delivered_s]
+        share, retried = len(delays) / len(times) if times else 1, len(times.keys() & sink.retried)
+        return Arrivals(share, median(delays or [0]), max(delays, default=0), retried)
 
     return Result(arrivals(0), arrivals(1), sink.requests)

@@ -1,4 +1,4 @@
-"""An endpoint's 503s beside traffic of both QoS levels: only a rate limit may pause the sink."""
+"""Refusals beside traffic of both QoS levels stall neither, in virtual time."""
 
 import random
 
@@ -11,10 +11,10 @@ BUSY, FAST = Traffic(50, 10), Traffic(50, 50)
 MANY_TOPICS, ONE_TOPIC = Traffic(20, 5, topics=500), Traffic(20, 5, topics=1)
 
 
-def shedding(share, outage_s=0):
+def shedding(share, outage_s=0, status=503):
     """Refuse a share of the requests at random, and all during an outage from the tenth second."""
     chance = random.Random(1)  # noqa: S311 - no secret
-    return lambda at_s: 503 if 10 < at_s < 10 + outage_s or chance.random() < share else 200
+    return lambda at_s: status if 10 < at_s < 10 + outage_s or chance.random() < share else 200
 
 
 def limited(status, rate):
@@ -26,18 +26,37 @@ def limited(status, rate):
 @pytest.mark.parametrize("share", [0.02, 0.2])
 @pytest.mark.parametrize("traffic", [BUSY, FAST, MANY_TOPICS, ONE_TOPIC], ids=str)
 def test_random_refusals_stall_neither_qos(traffic, share, outage_s):
-    result = run(traffic, shedding(share, outage_s))
+    result = run(traffic, shedding(share, outage_s), seconds=120)
     assert result.qos0.share > 0.99
     assert result.qos1.share > 0.9  # the others await their retry
     assert max(result.qos0.median_s, result.qos1.median_s) < 1
 
 
+@pytest.mark.parametrize("bad_status", [404, 503])
+@pytest.mark.parametrize(("share", "bad"), [(0, 0.03), (0.05, 0.01), (0.2, 0.03)])
+@pytest.mark.parametrize("topics", [1, 10, 500])
+def test_bad_messages_among_random_refusals_stall_no_topic(topics, share, bad, bad_status):
+    result = run(Traffic(50, 0, topics), shedding(share), bad=bad, bad_status=bad_status)
+    assert result.qos0.share > 0.999
+    assert result.qos0.median_s < 0.5
+    assert result.qos0.longest_s < 10
+
+
+@pytest.mark.parametrize("status", [404, 503])
+@pytest.mark.parametrize("topics", [1, 5, 500])
+def test_random_refusals_with_any_status_lose_nothing(topics, status):
+    result = run(Traffic(10, 0, topics), shedding(0.3, status=status))
+    assert result.qos0.share == 1
+    assert result.qos0.median_s < 0.1
+
+
 @pytest.mark.parametrize("status", [429, 503])
 @pytest.mark.parametrize("topics", [1, 50])
-def test_readings_beyond_a_rate_limit_cost_alarms_no_attempt(status, topics):
+def test_readings_beyond_a_rate_limit_cost_alarms_hardly_an_attempt(status, topics):
     result = run(Traffic(50, 1, topics), limited(status, 10))
-    assert (result.qos1.share, result.qos1.retried) == (1, 0)
-    assert result.requests < 2 * 10 * 60
+    assert result.qos1.share == 1
+    assert result.qos1.retried <= (status == 503)  # a 503 is no sign of a limit at first
+    assert result.requests < 2 * 10 * 75
 
 
 def test_qos_0_continues_after_a_429_although_a_stored_message_is_always_in_flight():

@@ -15,7 +15,7 @@ from broker_ext.admin.trace import trace
 from broker_ext.config.sinks import BridgeSettings
 from broker_ext.sinks import bridge
 from broker_ext.sinks.qos0_buffer import FULL
-from broker_ext.sinks.qos0_topics import OUTAGE_TOPICS, REFUSALS_MAX
+from broker_ext.sinks.qos0_topics import OUTAGE_TOPICS, OVERTAKEN_MAX
 from storage.api.errors import StoreUnavailable
 from tests.broker_ext.sinks.receiver import Answer, answering
 from tests.broker_ext.sinks.remote import scripted
@@ -201,7 +201,7 @@ async def test_a_message_that_alone_is_refused_blocks_no_other_topic_and_is_drop
     async with webhook(workers=workers) as (broker, receiver):
         receiver.decide = lambda request: Answer(status if request.body == b"bad" else 204)
         await publish(broker, b"bad", qos=0)
-        for count in range(1, REFUSALS_MAX + 1):
+        for count in range(1, OVERTAKEN_MAX + 2):
             await at_rest(broker)
             await publish(broker, b"other", qos=0, topic=b"alerts/b")
             await until(lambda count=count: sink(broker).metrics.done == count)
@@ -224,7 +224,7 @@ async def test_an_endpoint_that_refuses_all_loses_nothing_and_is_reported(status
         before = len(receiver.requests)
         await seconds(broker, 40)
         refused = len(receiver.requests)
-        assert 40 <= refused - before <= (80 if topics == 1 else 50)
+        assert 40 <= refused - before <= 80
         receiver.default = Answer()
         await advance(broker, ms=1000)
         await until(lambda: not sink(broker).dispatcher.in_memory)
@@ -332,13 +332,14 @@ async def test_a_topic_has_one_request_at_a_time_and_other_topics_do_not_wait():
 
 async def test_with_one_worker_no_refused_value_follows_a_retained_message():
     async with webhook(workers=1) as (broker, receiver):
-        receiver.answers.append(Answer(503))
+        receiver.decide = lambda request: Answer(503 if request.body == b"old" else 204)
         await publish(broker, b"old", qos=0, retain=True)
         await at_rest(broker)
+        refused = len(receiver.requests)
         await publish(broker, b"new", retain=True)
         await done(broker, 1)
         await seconds(broker, 2)
-        assert bodies(receiver) == [b"old", b"new"]
+        assert bodies(receiver)[refused - 1 :] == [b"old", b"new"]
 
 
 async def test_a_reading_does_not_overtake_a_stored_message_that_is_not_claimed_yet():

@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from broker_ext.sinks.policy import SendResult
+from broker_ext.sinks.policy import ERRORS_BEFORE_PAUSE, SendResult
 from broker_ext.sinks.qos0_buffer import Qos0Buffer, Qos0Message
 from broker_ext.sinks.qos0_policy import Qos0Policy
-from broker_ext.sinks.qos0_topics import BACKLOG_MAX, EXCESS_MAX
+from broker_ext.sinks.qos0_topics import BACKLOG_MAX
 from broker_ext.sinks.webhook import result_of
 from storage.api import Entry
 
@@ -80,8 +80,8 @@ def test_a_long_backlog_uses_several_workers_and_its_last_values_go_alone():
 def test_a_burst_arrives_whole_at_a_rate_limit(rate, topics, status):
     webhook = Webhook([n % topics for n in range(200)], rate_limit(status, rate)).run(300 / rate)
     assert sorted(webhook.accepted) == list(range(200))
-    to_rule_out_shedding = 3 * EXCESS_MAX if status == 503 else 0
-    assert webhook.requests - 200 <= 5 * 200 / rate + to_rule_out_shedding
+    to_rule_out_chance = 90 if status == 503 else ERRORS_BEFORE_PAUSE
+    assert webhook.requests - 200 <= 5 * 200 / rate + to_rule_out_chance
 
 
 @pytest.mark.parametrize("topics", [1, 8, 200])
@@ -89,7 +89,7 @@ def test_a_burst_arrives_whole_at_a_rate_limit(rate, topics, status):
 def test_a_lasting_rate_limit_with_503_does_not_multiply_the_requests(rate, topics):
     webhook = Webhook([n % topics for n in range(1500)], rate_limit(503, rate)).run(300)
     assert len(webhook.accepted) == 1500
-    assert webhook.requests - 1500 <= 5 * 1500 / rate + 3 * EXCESS_MAX
+    assert webhook.requests - 1500 <= 5 * 1500 / rate + 90
 
 
 @pytest.mark.parametrize("topics", [1, 20, 500])
@@ -103,7 +103,7 @@ def test_an_endpoint_that_sheds_load_keeps_up(share, topics):
             entry = Entry(0, b"%d" % (number % topics), b"", 0)
             webhook.buffer.add(Qos0Message(number, 0, 0, entry))
             webhook.run(0.05).now_ms = 50 * (number + 1)
-        assert sorted(webhook.run(1).accepted) == list(range(500))
+        assert sorted(webhook.run(5).accepted) == list(range(500))
 
 
 def test_a_message_that_always_gets_503_is_dropped_while_the_endpoint_sheds_load():
@@ -119,7 +119,7 @@ def test_a_message_that_always_gets_503_is_dropped_while_the_endpoint_sheds_load
         webhook.buffer.add(Qos0Message(number, 0, 0, Entry(0, b"%d" % (number % 20), b"", 0)))
         webhook.run(0.05).now_ms = 50 * (number + 1)
     assert sorted(webhook.run(2).accepted) == [n for n in range(1500) if n != 100]
-    assert len(tries) < 3 * EXCESS_MAX
+    assert len(tries) < 15
 
 
 def test_topics_that_compete_for_a_low_rate_limit_lose_nothing():
@@ -148,18 +148,19 @@ def test_retry_after_pauses_all_topics_unless_it_may_concern_one(status, request
 def test_an_outage_gets_one_or_two_requests_a_second(topics, status):
     webhook = Webhook([n % topics for n in range(600)], lambda *_: status).run(1)
     before = webhook.requests
-    assert (
-        45
-        <= webhook.run(50).requests - before
-        <= (100 if topics == 1 and status in {404, 503} else 60)
-    )
+    assert 45 <= webhook.run(50).requests - before <= (100 if status in {404, 503} else 60)
 
 
 @pytest.mark.parametrize("bad", [1, 2, 10, 11, 25, 29])
 @pytest.mark.parametrize("status", [404, 503])
 def test_refused_messages_do_not_block_the_only_topic(status, bad):
     webhook = Webhook([1] * 30, lambda one, _: status if one.number < bad else 200, 1).run(60)
-    assert (webhook.accepted, webhook.dropped) == (list(range(bad, 30)), bad)
+    assert sorted(webhook.accepted) == list(range(bad, 30))
+    assert webhook.accepted[-1] == 29
+    for number in range(30, 90):
+        webhook.buffer.add(Qos0Message(number, 0, 0, Entry(0, b"1", b"", 0)))
+        webhook.run(1)
+    assert (len(webhook.accepted), webhook.dropped) == (90 - bad, bad)
 
 
 @pytest.mark.parametrize("workers", [1, 4])
@@ -170,10 +171,9 @@ def test_single_refused_messages_do_not_starve_their_topic(status, every, worker
     for number in range(150):
         webhook.buffer.add(Qos0Message(number, 0, 0, Entry(0, b"1", b"", 0)))
         webhook.run(0.2).now_ms = 200 * (number + 1)
-        waits_s = 4 if number < 25 else 1.5
-        oldest = webhook.buffer.oldest
-        assert oldest is None or number - oldest.number < 5 * waits_s
-    assert webhook.run(2).accepted == [number for number in range(150) if number % every]
+        good = [one for one in webhook.buffer.of_topic(b"1") if one.number % every]
+        assert len(good) <= BACKLOG_MAX
+    assert webhook.run(30).accepted == [number for number in range(150) if number % every]
 
 
 @pytest.mark.parametrize("status", [404, 503])
@@ -188,7 +188,7 @@ def test_a_long_backlog_survives_an_outage_that_ends_at_any_request(status):
 def test_a_rate_limit_loses_nothing_after_a_single_refused_message(status):
     limit = rate_limit(503, 10)
     webhook = Webhook([1] * 200, lambda one, ms: limit(one, ms) if one.number else status, 1)
-    assert webhook.run(60).accepted == list(range(1, 200))
+    assert sorted(webhook.run(60).accepted) == list(range(1, 200))
 
 
 def test_retry_after_of_a_429_pauses_no_topic_that_is_accepted_in_between():
