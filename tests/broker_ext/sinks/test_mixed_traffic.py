@@ -52,11 +52,31 @@ def test_random_refusals_with_any_status_lose_nothing(topics, status):
 
 @pytest.mark.parametrize("status", [429, 503])
 @pytest.mark.parametrize("topics", [1, 50])
-def test_readings_beyond_a_rate_limit_cost_alarms_hardly_an_attempt(status, topics):
+def test_readings_beyond_a_rate_limit_cost_alarms_no_attempt(status, topics):
     result = run(Traffic(50, 1, topics), limited(status, 10))
     assert result.qos1.share == 1
-    assert result.qos1.retried <= (status == 503)  # a 503 is no sign of a limit at first
+    assert result.qos1.retried == 0
     assert result.requests < 2 * 10 * 75
+
+
+def test_an_endpoint_that_serves_two_requests_at_a_time_keeps_up():
+    ends_s = [0, 0]
+
+    def answer(at_s):
+        if min(ends_s) > at_s:
+            return 503
+        ends_s[:] = max(ends_s), at_s + 0.099
+        return 200
+
+    result = run(Traffic(15, 1, takes_s=0.1), answer, seconds=120)
+    assert (result.qos0.share, result.qos1.share, result.qos1.retried) == (1, 1, 0)
+    assert max(result.qos0.longest_s, result.qos1.longest_s) < 3
+
+
+def test_stored_messages_that_always_get_503_do_not_starve_qos_0():
+    result = run(Traffic(50, 50), shedding(0), seconds=120, bad=0.03)
+    assert result.qos0.share == 1
+    assert result.qos0.median_s < 0.5
 
 
 def test_qos_0_continues_after_a_429_although_a_stored_message_is_always_in_flight():

@@ -284,13 +284,13 @@ async def test_messages_wait_while_the_endpoint_is_unreachable_or_throttles():
 
 
 @pytest.mark.parametrize("workers", [1, 4])
-@pytest.mark.parametrize("status", [429, 503])
-async def test_a_stored_message_that_qos_0_has_crowded_out_goes_first(status, workers):
+@pytest.mark.parametrize("refusal", [Answer(429), Answer(503, {"retry-after": "1"})])
+async def test_a_stored_message_that_qos_0_has_crowded_out_goes_first(refusal, workers):
     async with webhook(workers=workers) as (broker, receiver):
         await publish(broker, b"accepted", qos=0)
         await receiver.count(1)
         await at_rest(broker)
-        accepting, receiver.default = receiver.default, Answer(status)
+        accepting, receiver.default = receiver.default, refusal
         await publish(broker, *numbered(20), topic=b"alerts/readings", qos=0)
         await until(lambda: len(receiver.requests) > 1)
         await at_rest(broker)
@@ -300,6 +300,20 @@ async def test_a_stored_message_that_qos_0_has_crowded_out_goes_first(status, wo
         await advance(broker, ms=1000)
         await receiver.count(refused + 21)
         assert (bodies(receiver)[refused], receiver.requests[refused].attempt) == (b"alarm", 1)
+
+
+async def test_a_503_beside_qos_0_costs_a_stored_message_no_attempt_and_no_pause():
+    async with webhook() as (broker, receiver):
+        await publish(broker, b"reading", qos=0)
+        await receiver.count(1)
+        await at_rest(broker)
+        receiver.answers += [Answer(503)] * 3
+        await publish(broker, b"alarm")
+        await receiver.count(5)
+        await publish(broker, b"next reading", qos=0)
+        await receiver.count(6)
+        assert {one.attempt for one in receiver.requests} == {1}
+        assert bodies(receiver) == [b"reading", *[b"alarm"] * 4, b"next reading"]
 
 
 @pytest.mark.parametrize("bad_readings", [0, 100])
