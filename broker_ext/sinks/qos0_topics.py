@@ -2,7 +2,8 @@
 
 A webhook sends one message of a topic at a time, so that the receiver ends with the latest value.
 A topic with a *backlog*, which is more than BACKLOG_MAX waiting messages, gives up that order to
-catch up: it uses several workers, and its messages pass those that wait after a refusal.
+catch up: it uses several workers, and its messages pass those that wait after a refusal. When the
+sink stops, a message that has waited for PAUSE_MS does not wait for its turn either.
 
 A message that fails is dropped, unless it was *refused*, as with 404, 429 or 503. The cause of a
 refusal may be chance, the endpoint or the message, and the rules need not know which:
@@ -70,10 +71,12 @@ class Qos0Topics:
 
     is_ordered: the destination gets concurrent sends in order.
     cause: the failure that makes messages wait, or "".
+    is_stopping: the messages that are not sent within a few seconds will be dropped.
     """
 
     def __init__(self, buffer: Qos0Buffer, *, is_ordered: bool) -> None:
         self.cause = ""
+        self.is_stopping = False
         self._buffer = buffer
         self._is_ordered = is_ordered
         self._in_flight: Counter[bytes] = Counter()
@@ -128,7 +131,7 @@ class Qos0Topics:
         """Return the first message of a topic that may be sent."""
         has_backlog = self._has_backlog(topic)
         is_free = self._is_ordered or has_backlog or topic not in self._in_flight
-        if not is_free or now_ms < self._refused.get(topic, 0):
+        if not (is_free or self._is_late(topic, now_ms)) or now_ms < self._refused.get(topic, 0):
             return None
         may_probe = not self.is_slowed or (self._probe is None and now_ms >= self._next_probe_ms)
         for one in islice(self._buffer.of_topic(topic), PASSED_MAX if has_backlog else 1):
@@ -140,6 +143,10 @@ class Qos0Topics:
 
     def _has_backlog(self, topic: bytes) -> bool:
         return len(self._buffer.of_topic(topic)) > BACKLOG_MAX
+
+    def _is_late(self, topic: bytes, now_ms: int) -> bool:
+        waiting = self._buffer.of_topic(topic) if self.is_stopping else ()
+        return bool(waiting) and now_ms >= waiting[0].arrived_ms + PAUSE_MS
 
     def _is_probe(self, message: Qos0Message) -> bool:
         is_doubtful = message.refusals > 0 or message.entry.topic in self._suspects

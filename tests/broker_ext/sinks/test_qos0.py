@@ -411,6 +411,35 @@ async def test_a_stop_sends_the_buffer_first(monkeypatch):
         assert bodies(receiver) == numbered(20)
 
 
+async def test_a_stop_uses_all_workers_for_a_topic_that_is_behind(monkeypatch):
+    monkeypatch.setattr("broker_ext.sinks.sink.GRACE_S", 60)
+    async with webhook(workers=4) as (broker, receiver):
+        answers = stall(receiver)
+        await publish(broker, *numbered(8), qos=0)
+        await receiver.count(1)
+        await advance(broker, ms=1000)
+        assert sink(broker).dispatcher._qos0_policy.sending == 1
+        restart = asyncio.create_task(broker.restart())
+        await receiver.count(4)
+        answers.set()
+        await restart
+        assert sorted(bodies(receiver)) == numbered(8)
+
+
+async def test_a_stop_keeps_the_order_of_a_topic_that_is_not_behind(monkeypatch):
+    monkeypatch.setattr("broker_ext.sinks.sink.GRACE_S", 60)
+    async with webhook(workers=4) as (broker, receiver):
+        answers, dispatcher = stall(receiver), sink(broker).dispatcher
+        await publish(broker, *numbered(8), qos=0)
+        await receiver.count(1)
+        restart = asyncio.create_task(broker.restart())
+        await until(lambda: dispatcher._is_stopping)
+        assert dispatcher._qos0_policy.sending == 1
+        answers.set()
+        await restart
+        assert bodies(receiver) == numbered(8)
+
+
 async def test_a_stop_counts_what_it_cannot_send(monkeypatch):
     monkeypatch.setattr("broker_ext.sinks.sink.GRACE_S", 0.01)
     async with webhook() as (broker, receiver):
