@@ -242,7 +242,9 @@ class Qos0Topics:
         # Patience is for chance. A 429 is deliberate, and an error has dropped its message.
         is_failing = self._errors >= ERRORS_BEFORE_PAUSE and (is_throttled or not sent.is_refused)
         if is_failing or not self._patience or self._failed_topics >= OUTAGE_TOPICS:
-            self._next_probe_ms, self.cause = now_ms + PAUSE_MS, sent.detail
+            self._next_probe_ms = now_ms + PAUSE_MS
+            if not self._in_flight:  # otherwise the endpoint may just be busy with those
+                self.cause = sent.detail
             self._is_outage |= sent.is_busy and is_further_topic
             self._is_outage |= self._failed_topics >= OUTAGE_TOPICS
         # The Retry-After of a 429 may concern one device, until a second topic gets it too.

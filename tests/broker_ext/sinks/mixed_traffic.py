@@ -38,6 +38,7 @@ class Result(NamedTuple):
     qos0: Arrivals
     qos1: Arrivals
     requests: int
+    reports: int
 
 
 class MixedSink(VirtualSink):
@@ -102,4 +103,4 @@ def run(traffic, answer, seconds=60, seed=1, bad=0, bad_status=503):
         share, retried = len(delays) / len(times) if times else 1, len(times.keys() & sink.retried)
         return Arrivals(share, median(delays or [0]), max(delays, default=0), retried)
 
-    return Result(arrivals(0), arrivals(1), sink.requests)
+    return Result(arrivals(0), arrivals(1), sink.requests, sink.reports)

@@ -71,6 +71,7 @@ def test_an_endpoint_that_serves_two_requests_at_a_time_keeps_up():
     result = run(Traffic(15, 1, takes_s=0.1), answer, seconds=120)
     assert (result.qos0.share, result.qos1.share, result.qos1.retried) == (1, 1, 0)
     assert max(result.qos0.longest_s, result.qos1.longest_s) < 3
+    assert result.reports == 0
 
 
 def test_stored_messages_that_always_get_503_do_not_starve_qos_0():
