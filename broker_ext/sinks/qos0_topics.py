@@ -2,8 +2,8 @@
 
 A webhook sends one message of a topic at a time, so that the receiver ends with the latest value.
 A topic with a *backlog*, which is more than BACKLOG_MAX waiting messages, gives up that order to
-catch up: it uses several workers, and its messages pass those that wait after a refusal. When the
-sink stops, a message that has waited for PAUSE_MS does not wait for its turn either.
+catch up: its messages pass those that wait after a refusal, and it uses several workers unless it
+keeps failing. When the sink stops, a message that has waited for PAUSE_MS needs no turn either.
 
 A message that fails is dropped, unless it was *refused*, as with 404, 429 or 503. The cause of a
 refusal may be chance, the endpoint or the message, and the rules need not know which:
@@ -37,13 +37,11 @@ from __future__ import annotations
 
 from collections import Counter
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from broker_ext.sinks.policy import ERRORS_BEFORE_PAUSE, SendResult
 from broker_ext.sinks.qos0_buffer import Qos0Buffer, Qos0Message
 from storage.api.outbox import Failure
-
-_Value = TypeVar("_Value")
 
 BACKLOG_MAX: Final = 10
 PAUSE_MS: Final = 1000
@@ -81,10 +79,10 @@ class Qos0Topics:
         self._is_ordered = is_ordered
         self._in_flight: Counter[bytes] = Counter()
         self._refused: dict[bytes, int] = {}
-        """The topics that may have refused messages, each with the end of its own wait, or 0.
-        They are in the order of their last refusals."""
-        self._suspects: dict[bytes, None] = {}
-        """The topics whose latest new message has failed."""
+        """The topics that may have refused messages, each with the end of its own wait, or else
+        the time of its last refusal. They are in the order of their last refusals."""
+        self._suspects: dict[bytes, int] = {}
+        """The topics whose latest new message has failed, and when their failures began."""
         self._probe: Qos0Message | None = None
         self._follower: Qos0Message | None = None
         self._follower_ms = 0
@@ -117,7 +115,12 @@ class Qos0Topics:
             return None
         ready = [self._ready(topic, now_ms) for topic in self._refused]
         ready.append(self._buffer.first(lambda topic: self._is_ready(topic, now_ms)))
-        return min(filter(None, ready), default=None)
+        return min(filter(None, ready), key=self._place, default=None)
+
+    def _place(self, message: Qos0Message) -> tuple[int, int]:
+        """Return a sort key. A refused topic queues anew, or slow refusals could starve others."""
+        refused_ms = 0 if self.is_slowed else self._refused.get(message.entry.topic, 0)
+        return max(message.arrived_ms, refused_ms), message.number
 
     def may_send(self, message: Qos0Message, now_ms: int) -> bool:
         """Return whether the oldest message of a topic may be sent."""
@@ -130,7 +133,9 @@ class Qos0Topics:
     def _ready(self, topic: bytes, now_ms: int) -> Qos0Message | None:
         """Return the first message of a topic that may be sent."""
         has_backlog = self._has_backlog(topic)
-        is_free = self._is_ordered or has_backlog or topic not in self._in_flight
+        is_failing = now_ms >= self._suspects.get(topic, now_ms) + WAIT_MS_MAX
+        may_overlap = self._is_ordered or (has_backlog and not is_failing)
+        is_free = may_overlap or topic not in self._in_flight
         if not (is_free or self._is_late(topic, now_ms)) or now_ms < self._refused.get(topic, 0):
             return None
         may_probe = not self.is_slowed or (self._probe is None and now_ms >= self._next_probe_ms)
@@ -234,7 +239,7 @@ class Qos0Topics:
         topic, is_throttled = message.entry.topic, sent.failure is Failure.THROTTLED
         is_new = not message.refusals and topic not in self._suspects
         if not message.refusals:
-            _put_last(self._suspects, topic, None)
+            _put_last(self._suspects, topic, self._suspects.get(topic, now_ms))
         self._errors += 1
         self._failed_topics += is_new
         is_further_topic = is_new and self._failed_topics > 1
@@ -256,7 +261,8 @@ class Qos0Topics:
     ) -> None:
         topic, due_ms = message.entry.topic, max(now_ms + PAUSE_MS, sent.retry_at_ms)
         is_asked_to_wait = sent.failure is Failure.THROTTLED or sent.retry_at_ms > 0
-        _put_last(self._refused, topic, due_ms if is_asked_to_wait else self._refused.get(topic, 0))
+        free_ms = due_ms if is_asked_to_wait else max(now_ms, self._refused.get(topic, 0))
+        _put_last(self._refused, topic, free_ms)
         is_overtaken = self._newest > max(message.number, message.newest)
         is_stable = now_ms >= self._unstable_until_ms
         message = message._replace(refusals=message.refusals + 1, newest=self._newest)
@@ -277,7 +283,7 @@ class Qos0Topics:
             self._follower, self._follower_ms = self._choose_follower(message, now_ms), now_ms
 
 
-def _put_last(topics: dict[bytes, _Value], topic: bytes, value: _Value) -> None:
+def _put_last(topics: dict[bytes, int], topic: bytes, value: int) -> None:
     """Make a topic the latest of a table, and forget the earliest if the table is full."""
     topics.pop(topic, None)
     topics[topic] = value

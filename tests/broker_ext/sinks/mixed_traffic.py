@@ -13,13 +13,19 @@ from tests.broker_ext.sinks.virtual_time import VirtualLoop, VirtualSink, in_vir
 
 
 class Traffic(NamedTuple):
-    """Messages a second with each QoS, on some topics. Each request lasts ``takes_s``."""
+    """Messages a second with each QoS, on some topics. Each request lasts ``takes_s``.
+
+    bad_topics: how many of the topics have only bad messages.
+    bad_takes_s: how much longer the request for a bad message lasts.
+    """
 
     qos0: float
     qos1: float
     topics: int = 10
     takes_s: float = 0.02
     workers: int = 4
+    bad_topics: int = 0
+    bad_takes_s: float = 0
 
 
 class Arrivals(NamedTuple):
@@ -42,10 +48,10 @@ class Result(NamedTuple):
 
 
 class MixedSink(VirtualSink):
-    """``answer`` maps the time in seconds and a message's number to a status code."""
+    """``answer`` maps the time in seconds and a message's number to a status and a duration."""
 
     def __init__(self, traffic, answer, loop, chance):
-        scenario = Scenario([], [], workers=traffic.workers, takes_s=traffic.takes_s)
+        scenario = Scenario([], [], workers=traffic.workers)
         super().__init__(scenario, loop, chance)
         self.answer, self.last_stored, self.retried = answer, 0, set()
         self._tick()
@@ -70,9 +76,10 @@ class MixedSink(VirtualSink):
         self.requests += 1
         if outgoing.attempt > 1:
             self.retried.add(outgoing.id)
-        if (status := self.answer(self.loop.ms / 1000, outgoing.id)) == 200:
+        status, takes_s = self.answer(self.loop.ms / 1000, outgoing.id)
+        if status == 200:
             self.delivered_s[outgoing.id] = self.loop.ms / 1000
-        await self.loop.sleep(self.scenario.takes_s)
+        await self.loop.sleep(takes_s)
         return SendResult() if status == 200 else result_of(status)
 
 
@@ -86,15 +93,19 @@ def run(traffic, answer, seconds=60, seed=1, bad=0, bad_status=503):
     levels = [qos for qos, rate in rates for _ in range(round(rate * seconds))]
     published = list(enumerate(sorted((chance.uniform(0, seconds), qos) for qos in levels), 1))
     refused = {number for number, _ in published if chance.random() < bad}
+    topics = {number: chance.randrange(traffic.topics) for number, _ in published}
+    refused |= {number for number, topic in topics.items() if topic < traffic.bad_topics}
 
-    def status(at_s, number):
-        return bad_status if (own := answer(at_s)) == 200 and number in refused else own
+    def respond(at_s, number):
+        if (status := answer(at_s)) == 200 and number in refused:
+            return bad_status, traffic.takes_s + traffic.bad_takes_s
+        return status, traffic.takes_s
 
     with in_virtual_time(loop, chance):
-        sink = MixedSink(traffic, status, loop, chance)
+        sink = MixedSink(traffic, respond, loop, chance)
         for number, (at_s, qos) in published:
             loop.run(1 + int(1000 * at_s))
-            sink.offer(number, str(chance.randrange(traffic.topics)), qos)
+            sink.offer(number, str(topics[number]), qos)
         loop.run(1000 * (seconds + 15))
 
     def arrivals(level):

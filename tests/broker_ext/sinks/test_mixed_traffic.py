@@ -84,3 +84,19 @@ def test_qos_0_continues_after_a_429_although_a_stored_message_is_always_in_flig
     traffic = Traffic(10, 100, takes_s=0.2, workers=64)
     result = run(traffic, lambda at_s: 429 if 10 < at_s < 11 else 200)
     assert result.qos0.median_s < 0.5
+
+
+@pytest.mark.parametrize("takes_s", [0.1, 0.5, 2, 5])
+@pytest.mark.parametrize(("qos0", "qos1"), [(100, 0), (10, 1)])
+def test_a_device_that_is_refused_slowly_stalls_no_other(qos0, qos1, takes_s):
+    result = run(Traffic(qos0, qos1, bad_topics=1, bad_takes_s=takes_s), shedding(0), seconds=120)
+    assert (result.qos0.share, result.qos1.share) == (1, 1)
+    assert max(result.qos0.median_s, result.qos1.median_s) < 0.1
+    assert max(result.qos0.longest_s, result.qos1.longest_s) < 6
+
+
+def test_more_slowly_refused_devices_than_workers_only_delay_the_others():
+    traffic = Traffic(20, 1, topics=100, bad_topics=5, bad_takes_s=2)
+    result = run(traffic, shedding(0), seconds=120)
+    assert (result.qos0.share, result.qos1.share) == (1, 1)
+    assert result.qos0.median_s < 5

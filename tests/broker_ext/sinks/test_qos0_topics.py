@@ -101,7 +101,7 @@ def test_an_endpoint_that_sheds_load_keeps_up(share, topics):
         webhook = Webhook([], lambda *_, draw=chance.random: 503 if draw() < share else 200)
         for number in range(500):
             entry = Entry(0, b"%d" % (number % topics), b"", 0)
-            webhook.buffer.add(Qos0Message(number, 0, 0, entry))
+            webhook.buffer.add(Qos0Message(number, 0, webhook.now_ms, entry))
             webhook.run(0.05).now_ms = 50 * (number + 1)
         assert sorted(webhook.run(5).accepted) == list(range(500))
 
