@@ -2,8 +2,8 @@
 
 A webhook sends one message of a topic at a time, so that the receiver ends with the latest value.
 A topic with a *backlog*, which is more than BACKLOG_MAX waiting messages, gives up that order to
-catch up: its messages pass those that wait after a refusal, and it uses several workers unless it
-keeps failing. When the sink stops, a message that has waited for PAUSE_MS needs no turn either.
+catch up: it uses several workers, and its messages pass those that wait after a refusal. When the
+sink stops, a message that has waited for PAUSE_MS needs no turn either.
 
 A message that fails is dropped, unless it was *refused*, as with 404, 429 or 503. The cause of a
 refusal may be chance, the endpoint or the message, and the rules need not know which:
@@ -21,6 +21,8 @@ failure would let one device's bad messages block all other devices. So only *pr
 - After several failures in a row, each repeat is a probe, and so is each message of a topic that
   has just failed. If further topics fail too, every message is a probe.
 - One probe is in flight at a time, PAUSE_MS after the last failure. Any success ends that.
+- The messages of a topic that has failed for WAIT_MS_MAX remain probes, but without the pause. So
+  bad devices share one worker, however slowly they fail.
 - The *patience* is how many more refusals that takes. It grows whenever refusals end without a
   pause, so it stays high for random refusals, and low at a rate limit.
 
@@ -133,14 +135,12 @@ class Qos0Topics:
     def _ready(self, topic: bytes, now_ms: int) -> Qos0Message | None:
         """Return the first message of a topic that may be sent."""
         has_backlog = self._has_backlog(topic)
-        is_failing = now_ms >= self._suspects.get(topic, now_ms) + WAIT_MS_MAX
-        may_overlap = self._is_ordered or (has_backlog and not is_failing)
-        is_free = may_overlap or topic not in self._in_flight
+        is_free = self._is_ordered or has_backlog or topic not in self._in_flight
         if not (is_free or self._is_late(topic, now_ms)) or now_ms < self._refused.get(topic, 0):
             return None
-        may_probe = not self.is_slowed or (self._probe is None and now_ms >= self._next_probe_ms)
+        may_probe = self._probe is None and now_ms >= self._next_probe_ms
         for one in islice(self._buffer.of_topic(topic), PASSED_MAX if has_backlog else 1):
-            if one.due_ms <= now_ms and (may_probe or not self._is_probe(one)):
+            if one.due_ms <= now_ms and (may_probe or not self._is_probe(one, now_ms)):
                 return one
             if not one.refusals:
                 break
@@ -153,9 +153,11 @@ class Qos0Topics:
         waiting = self._buffer.of_topic(topic) if self.is_stopping else ()
         return bool(waiting) and now_ms >= waiting[0].arrived_ms + PAUSE_MS
 
-    def _is_probe(self, message: Qos0Message) -> bool:
-        is_doubtful = message.refusals > 0 or message.entry.topic in self._suspects
-        return self._is_outage or (self.is_slowed and is_doubtful)
+    def _is_probe(self, message: Qos0Message, now_ms: int) -> bool:
+        topic = message.entry.topic
+        if self.is_slowed:
+            return self._is_outage or message.refusals > 0 or topic in self._suspects
+        return now_ms >= self._suspects.get(topic, now_ms) + WAIT_MS_MAX
 
     def _choose_follower(self, refused: Qos0Message, now_ms: int) -> Qos0Message | None:
         """Return the message that is most likely to be accepted, if the refused one is bad."""
@@ -174,11 +176,11 @@ class Qos0Topics:
         others = (one for one in waiting if one is not refused)
         return min(others, key=lambda one: one.refusals // tries, default=None)
 
-    def begin_send(self, message: Qos0Message) -> None:
+    def begin_send(self, message: Qos0Message, now_ms: int) -> None:
         """Take a message from the buffer."""
         self._buffer.remove(message)
         self._in_flight[message.entry.topic] += 1
-        if message is self._follower or self._is_probe(message):
+        if message is self._follower or self._is_probe(message, now_ms):
             self._probe = message
 
     # ------------------------------------------------------------- what follows a result

@@ -83,6 +83,20 @@ class MixedSink(VirtualSink):
         return SendResult() if status == 200 else result_of(status)
 
 
+def rate_limit(status, rate):
+    tokens, last_ms = rate, 0
+
+    def answer(_, now_ms):
+        nonlocal tokens, last_ms
+        tokens, last_ms = min(rate, tokens + (now_ms - last_ms) * rate / 1000), now_ms
+        if tokens < 1:
+            return status
+        tokens -= 1
+        return 200
+
+    return answer
+
+
 def run(traffic, answer, seconds=60, seed=1, bad=0, bad_status=503):
     """Publish at random moments, and stop 15 seconds after the last.
 

@@ -4,8 +4,7 @@ import random
 
 import pytest
 
-from tests.broker_ext.sinks.mixed_traffic import Traffic, run
-from tests.broker_ext.sinks.test_qos0_topics import rate_limit
+from tests.broker_ext.sinks.mixed_traffic import Traffic, rate_limit, run
 
 BUSY, FAST = Traffic(50, 10), Traffic(50, 50)
 MANY_TOPICS, ONE_TOPIC = Traffic(20, 5, topics=500), Traffic(20, 5, topics=1)
@@ -95,8 +94,8 @@ def test_a_device_that_is_refused_slowly_stalls_no_other(qos0, qos1, takes_s):
     assert max(result.qos0.longest_s, result.qos1.longest_s) < 6
 
 
-def test_more_slowly_refused_devices_than_workers_only_delay_the_others():
+def test_more_slowly_refused_devices_than_workers_stall_no_other():
     traffic = Traffic(20, 1, topics=100, bad_topics=5, bad_takes_s=2)
     result = run(traffic, shedding(0), seconds=120)
     assert (result.qos0.share, result.qos1.share) == (1, 1)
-    assert result.qos0.median_s < 5
+    assert result.qos0.median_s < 0.1

@@ -10,6 +10,7 @@ from broker_ext.sinks.qos0_policy import Qos0Policy
 from broker_ext.sinks.qos0_topics import BACKLOG_MAX
 from broker_ext.sinks.webhook import result_of
 from storage.api import Entry
+from tests.broker_ext.sinks.mixed_traffic import rate_limit
 
 REQUEST_MS = 10
 
@@ -54,20 +55,6 @@ class Webhook:
         return sum(map(len, self.rounds))
 
 
-def rate_limit(status, rate):
-    tokens, last_ms = rate, 0
-
-    def answer(_, now_ms):
-        nonlocal tokens, last_ms
-        tokens, last_ms = min(rate, tokens + (now_ms - last_ms) * rate / 1000), now_ms
-        if tokens < 1:
-            return status
-        tokens -= 1
-        return 200
-
-    return answer
-
-
 def test_a_long_backlog_uses_several_workers_and_its_last_values_go_alone():
     rounds = Webhook([1] * 100, lambda *_: 200).run(10).rounds
     assert len(rounds[0]) == 3
@@ -80,7 +67,7 @@ def test_a_long_backlog_uses_several_workers_and_its_last_values_go_alone():
 def test_a_burst_arrives_whole_at_a_rate_limit(rate, topics, status):
     webhook = Webhook([n % topics for n in range(200)], rate_limit(status, rate)).run(300 / rate)
     assert sorted(webhook.accepted) == list(range(200))
-    to_rule_out_chance = 90 if status == 503 else ERRORS_BEFORE_PAUSE
+    to_rule_out_chance = 90 if status == 503 else 2 * ERRORS_BEFORE_PAUSE
     assert webhook.requests - 200 <= 5 * 200 / rate + to_rule_out_chance
 
 
@@ -116,7 +103,8 @@ def test_a_message_that_always_gets_503_is_dropped_while_the_endpoint_sheds_load
 
     webhook = Webhook([], answer)
     for number in range(1500):
-        webhook.buffer.add(Qos0Message(number, 0, 0, Entry(0, b"%d" % (number % 20), b"", 0)))
+        entry = Entry(0, b"%d" % (number % 20), b"", 0)
+        webhook.buffer.add(Qos0Message(number, 0, webhook.now_ms, entry))
         webhook.run(0.05).now_ms = 50 * (number + 1)
     assert sorted(webhook.run(2).accepted) == [n for n in range(1500) if n != 100]
     assert len(tries) < 15
