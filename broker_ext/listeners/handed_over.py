@@ -77,6 +77,7 @@ class HandedOverClient(msgspec.Struct, array_like=True, frozen=True):
     identity: the user in its certificate or PROXY header.
     tls: the TLS details, or None if the listener has no TLS.
     reached_s: when its CONNECT has reached the host (``shards.clients.connect_order``).
+    server_name: the host name that it has asked for in the TLS handshake.
     """
 
     listener: str
@@ -86,6 +87,7 @@ class HandedOverClient(msgspec.Struct, array_like=True, frozen=True):
     identity: str | None = None
     tls: HandedOverTls | None = None
     reached_s: float = 0.0
+    server_name: str | None = None
 
 
 PassedHandler: TypeAlias = Callable[

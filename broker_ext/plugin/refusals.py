@@ -8,6 +8,7 @@ one sentence that ends with its cure. A mistake that only locks clients out is a
 from __future__ import annotations
 
 import inspect
+import ssl
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -111,7 +112,7 @@ class Refusals:
                 )
         yield from self._added_listener()
         for name, listener in self._served.items():
-            yield from self._no_login(name, listener)
+            yield from self._no_login(name, listener, tls.get(name))
             yield from self._ban_lists(name, listener)
             yield from self._certificates(name, tls.get(name))
 
@@ -129,11 +130,11 @@ class Refusals:
                 f"`default: {{bind: null}}`, or `default: {{bind: {bind}}}` to keep that listener"
             )
 
-    def _no_login(self, name: str, listener: ListenerProtection) -> Iterator[str]:
+    def _no_login(self, name: str, listener: ListenerProtection, tls: Tls | None) -> Iterator[str]:
         options, config = listener.options, self._configs[name]
         is_intended = options.allow_anonymous or self._invites_guests
         is_open = listener.is_open and not (listener.has_login or options.require_certificate)
-        if is_intended or not is_open:
+        if is_intended or not is_open or (tls and tls.context.verify_mode == ssl.CERT_REQUIRED):
             return
         if config.type == ListenerType.WS:
             yield f"any web page in a browser could connect to listener {name!r}: {_login(name)}"
@@ -163,6 +164,12 @@ class Refusals:
     def _certificates(self, name: str, tls: Tls | None) -> Iterator[str]:
         """Listeners that inherit a path from ``default`` share the object with ``default``."""
         config, default = vars(self._configs[name]), vars(self._configs["default"])
+        amqtt_crl = config.get("crlfile") or config.get("crlpath")  # since amqtt 0.12.2
+        if tls is not None and amqtt_crl and config["crl_check"] == "none":
+            yield (
+                f"the CRL {amqtt_crl} would revoke nothing, because listener {name!r} has no "
+                f"crl_check: name the file in `crl_file` under access.listeners.{name} instead"
+            )
         if tls is None:
             if config["certfile"] and not any(
                 other.ssl and other.certfile is config["certfile"]
@@ -184,7 +191,7 @@ class Refusals:
                     f"listener {name!r} has a CA of its own, but would also trust the "
                     f"{inherited[0]} of 'default': give the listener its own {inherited[0]}{null}"
                 )
-        elif crl_file := self._served[name].options.crl_file:
+        elif crl_file := self._served[name].options.crl_file or amqtt_crl:
             yield (
                 f"the CRL {crl_file} would revoke nothing, because listener {name!r} asks for no "
                 f"client certificate: add `require_certificate: true` under access.listeners.{name}"

@@ -50,6 +50,7 @@ KEPT = (
     "_get_handler",
     "_stop_handler",
     "_matches",
+    *(("_sni_callback", "_pop_inbound_sni") if hasattr(Broker, "_sni_callback") else ()),
 )
 """``check_overrides`` names the few overrides of these methods that would not be called."""
 

@@ -168,16 +168,16 @@ async def test_an_empty_cafile_is_named():
         await with_tls(TLS | {"cafile": ""}).__aenter__()
 
 
-def own_context(listener):
+def own_context(_broker, listener):
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=listener.cafile)
     context.load_cert_chain(listener.certfile, listener.keyfile, password=read("phrase"))
     return context
 
 
-@pytest.mark.parametrize("create", [Broker._create_ssl_context, own_context])
+@pytest.mark.parametrize("create", [vars(Broker)["_create_ssl_context"], own_context])
 async def test_an_override_can_require_certificates_with_an_encrypted_key(ca, monkeypatch, create):
-    def requiring(_broker, listener):
-        context = create(listener)
+    def requiring(broker, listener):
+        context = create.__get__(broker)(listener)
         context.verify_mode = ssl.CERT_REQUIRED
         return context
 
