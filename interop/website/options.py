@@ -150,8 +150,10 @@ def _amqtt_options() -> Iterator[str]:
     for place, rows in (
         ("At the top level of the [file](configuration.md#options-of-amqtt).", AMQTT_OPTIONS),
         (
-            "Under the top-level [`listeners.NAME`](configuration.md#listeners). "
-            "amqtt 0.12.2 has [further options](amqtt.md#options-of-amqtt-0122).",
+            (
+                "Under the top-level [`listeners.NAME`](configuration.md#listeners). "
+                "amqtt 0.12.2 has [further options](amqtt.md#options-of-amqtt-0122)."
+            ),
             AMQTT_LISTENER_OPTIONS,
         ),
     ):
