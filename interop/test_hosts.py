@@ -22,7 +22,7 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.nightly, pytest.mark.campaign]
 
 HOSTS = Path(__file__).with_name("hosts")
-NEEDS_312 = pytest.mark.skipif(sys.version_info < (3, 12), reason="asyncio has no eager tasks")
+
 DURABLE = [
     "own_server",
     "own_checks",
@@ -30,7 +30,7 @@ DURABLE = [
     "old_config",
     "session_db",
     "background_thread",
-    pytest.param("eager_tasks", marks=NEEDS_312),
+    "eager_tasks",
 ]
 
 
@@ -136,4 +136,4 @@ def test_amqtt_0_11_is_refused_with_the_command_that_upgrades_it(tmp_path, monke
     subprocess.run([*pip, "amqtt==0.11.3", "passlib"], check=True)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "old"), prepend=os.pathsep)
     run_control("old_config")
-    assert 'amqtt 0.11.3: run `pip install "amqtt>=0.12,<0.13"`' in refusal("old_config")
+    assert 'amqtt 0.11.3: run `pip install "amqtt>=0.12.2,<0.13"`' in refusal("old_config")

@@ -1,6 +1,6 @@
 """The TLS context for connections that the broker opens: webhooks, bridges, and a cluster's NATS.
 
-Python 3.13 changed how ``ssl.create_default_context`` verifies, so the flags are set explicitly. A
+``ssl.create_default_context`` verifies too strictly, so the flags are set explicitly. A
 certificate may lack extensions that RFC 5280 demands, because many private CAs have no key usage,
 including CAs that follow mosquitto-tls(7). Every certificate in the CA file is a trust anchor, even
 an intermediate CA.

@@ -1,6 +1,6 @@
 """Runs a broker in a background thread, and stops the broker when the interpreter exits.
 
-``atexit`` is too late for that stop: the store needs threads, and Python 3.12 starts none by then.
+``atexit`` is too late for that stop: the store needs threads, and Python starts none by then.
 So when the main thread returns, a last thread waits for the program's other threads, and then stops
 the brokers.
 """
@@ -78,9 +78,7 @@ def _stop_brokers_at_exit() -> None:
 
 
 def _start_last_thread() -> None:
-    # Python 3.12.0 to 3.12.2 refuse. The exit then equals a kill, which loses nothing (P1).
-    with suppress(RuntimeError):
-        threading.Thread(target=_stop_brokers, name="mqtt-broker-exit", daemon=False).start()
+    threading.Thread(target=_stop_brokers, name="mqtt-broker-exit", daemon=False).start()
 
 
 def _stop_brokers() -> None:

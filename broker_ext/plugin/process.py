@@ -136,19 +136,10 @@ def outlive_main_thread() -> None:
     """Keep the event loop's default executor working after the host's main thread has returned.
 
     Reloads, host name lookups and the dashboard need that executor. A loop in the main thread is
-    left alone. Raises ValueError if Python can start no more threads.
+    left alone.
     """
     loop: Any = asyncio.get_running_loop()
-    is_main = is_main_thread()
-    if not is_main and (3, 12) <= sys.version_info < (3, 12, 3):
-        advice = (
-            "Python 3.12.0 to 3.12.2 cannot start threads after the main thread has returned: keep "
-            "the main thread alive, for example with thread.join(), or upgrade Python"
-        )
-        if not threading.main_thread().is_alive():
-            raise ValueError(advice)
-        log.warning("%s", advice)
-    if is_main or not hasattr(loop, "_default_executor"):  # uvloop hides its executor
+    if is_main_thread() or not hasattr(loop, "_default_executor"):  # uvloop hides its executor
         return
     pool = loop._default_executor  # the public setter takes only a ThreadPoolExecutor
     if not isinstance(pool, LastingExecutor):

@@ -164,7 +164,7 @@ class Refusals:
     def _certificates(self, name: str, tls: Tls | None) -> Iterator[str]:
         """Listeners that inherit a path from ``default`` share the object with ``default``."""
         config, default = vars(self._configs[name]), vars(self._configs["default"])
-        amqtt_crl = config.get("crlfile") or config.get("crlpath")  # since amqtt 0.12.2
+        amqtt_crl = config["crlfile"] or config["crlpath"]
         if tls is not None and amqtt_crl and config["crl_check"] == "none":
             yield (
                 f"the CRL {amqtt_crl} would revoke nothing, because listener {name!r} has no "

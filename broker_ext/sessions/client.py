@@ -40,7 +40,7 @@ class SessionState(Enum):
     """The session has made its last write: nothing is delivered or saved any more (P7)."""
 
 
-# Every delivery uses these, and in Python 3.11 a global is much faster than an enum's attribute.
+# Every delivery uses these, and a global is faster than an enum's attribute.
 ONLINE: Final = SessionState.ONLINE
 ENDED: Final = SessionState.ENDED
 

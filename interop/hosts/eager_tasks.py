@@ -1,4 +1,4 @@
-"""Starts all tasks eagerly. Needs Python 3.12."""
+"""Starts all tasks eagerly."""
 
 import asyncio
 

@@ -152,7 +152,7 @@ def _amqtt_options() -> Iterator[str]:
         (
             (
                 "Under the top-level [`listeners.NAME`](configuration.md#listeners). "
-                "amqtt 0.12.2 has [further options](amqtt.md#options-of-amqtt-0122)."
+                "amqtt has [further options](amqtt.md#more-options-of-amqtt)."
             ),
             AMQTT_LISTENER_OPTIONS,
         ),

@@ -54,7 +54,7 @@ class Wait(IntEnum):
     """Nothing depends on the write, as with a retained or queued QoS 0 message."""
 
 
-# Every delivery uses these members, and Python 3.11 is slow to look up a member of an enum.
+# Every delivery uses these members, and a global is faster than an enum's attribute.
 INTERVAL: Final = Wait.INTERVAL
 BRIEFLY: Final = Wait.BRIEFLY
 SETTLEMENT: Final = Wait.SETTLEMENT

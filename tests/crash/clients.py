@@ -346,7 +346,6 @@ class Client:
         """The broker has to close the older connection (P7)."""
         older.may_read.set()
         try:
-            # not wait_for: in Python 3.11 it drops a cancellation that comes with the result
             async with asyncio.timeout(ANSWER_S):
                 await older.gone.wait()
         except TimeoutError:

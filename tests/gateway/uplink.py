@@ -18,9 +18,7 @@ class _End(asyncio.Protocol):
         self._free_s = 0.0
         """The time at which the link will have transmitted all queued bytes."""
         self._early = []
-        """Bytes received before the other side connected. Python 3.11.2 cannot pause a new
-        connection.
-        """
+        """Bytes received before the other side connected."""
         is_watched = other is not None and uplink.recorder is not None
         self._tap = uplink.recorder.tap() if is_watched else lambda _: None
 

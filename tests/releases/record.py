@@ -42,8 +42,7 @@ FIXTURES = Path(__file__).with_name("fixtures")
 
 def unpack(name, folder):
     with tarfile.open(FIXTURES / f"{name}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
-        archive.extractall(folder)  # noqa: S202 - the project has recorded it
+        archive.extractall(folder, filter="data")
 
 
 async def record_store(deployment, variant):

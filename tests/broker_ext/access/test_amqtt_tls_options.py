@@ -1,16 +1,15 @@
-"""The TLS options that amqtt has since 0.12.2 take effect, or stop the start."""
+"""amqtt's own TLS options take effect, or stop the start."""
 
 import ssl
 
 import pytest
+from amqtt.contrib.listeners import ReloadableExternalTLSListener
 from amqtt.errors import BrokerError
 from amqtt.plugins.base import BaseAuthPlugin
 
 from tests.broker_ext.access.deployment import TCP, TLS, client_context, deployed, dial
 from tests.broker_ext.access.tls import listening, refusal
 from tests.support.amqtt_broker import ANONYMOUS
-
-amqtt_listeners = pytest.importorskip("amqtt.contrib.listeners", reason="amqtt before 0.12.2")
 
 REQUIRED = TLS | {"client_cert": "required"}
 BY_NAME = {f"{__name__}.ByServerName": {}}
@@ -79,7 +78,7 @@ async def test_amqtts_reloadable_listener_hands_over_its_clients():
 
     async with (
         deployed({"default": {"type": "external"}}, {"allow_anonymous": True}) as host,
-        amqtt_listeners.ReloadableExternalTLSListener(
+        ReloadableExternalTLSListener(
             broker=host.broker,
             listener_name="default",
             host="127.0.0.1",

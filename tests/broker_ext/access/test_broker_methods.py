@@ -7,9 +7,7 @@ An override must never be ignored silently, because it may be an access check.
 import asyncio
 import functools
 import inspect
-import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import amqtt
 import pytest
@@ -50,7 +48,8 @@ KEPT = (
     "_get_handler",
     "_stop_handler",
     "_matches",
-    *(("_sni_callback", "_pop_inbound_sni") if hasattr(Broker, "_sni_callback") else ()),
+    "_sni_callback",
+    "_pop_inbound_sni",
 )
 """``check_overrides`` names the few overrides of these methods that would not be called."""
 
@@ -133,7 +132,7 @@ async def test_an_unsupported_amqtt_version_is_refused(version, monkeypatch, cap
     monkeypatch.setattr(amqtt, "__version__", version)
     with pytest.raises(PluginInitError):
         make()
-    assert f'amqtt {version}: run `pip install "amqtt>=0.12,<0.13"`' in caplog.text
+    assert f'amqtt {version}: run `pip install "amqtt>=0.12.2,<0.13"`' in caplog.text
 
 
 async def test_no_listener_starts_unless_the_plugin_has_taken_over_amqtt():
@@ -280,15 +279,3 @@ async def test_a_check_or_a_restart_does_not_count_as_a_changed_override():
         async with hosting(broker) as host:
             host.plugin.check()
             assert await host.admits(b"alice")
-
-
-async def test_a_python_that_cannot_outlive_its_main_thread_gets_advice(monkeypatch):
-    old_python = SimpleNamespace(**vars(sys) | {"version_info": (3, 12, 1)})
-    returned = SimpleNamespace(is_alive=lambda: False)
-    threading = SimpleNamespace(main_thread=lambda: returned)
-    broker = make()
-    monkeypatch.setattr("broker_ext.plugin.process.threading", threading)
-    monkeypatch.setattr("broker_ext.plugin.process.is_main_thread", lambda: False)
-    monkeypatch.setattr("broker_ext.plugin.process.sys", old_python)
-    with pytest.raises(BrokerError, match="keep the main thread alive"):
-        await broker.start()

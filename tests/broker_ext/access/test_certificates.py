@@ -174,10 +174,10 @@ def own_context(_broker, listener):
     return context
 
 
-@pytest.mark.parametrize("create", [vars(Broker)["_create_ssl_context"], own_context])
+@pytest.mark.parametrize("create", [Broker._create_ssl_context, own_context])
 async def test_an_override_can_require_certificates_with_an_encrypted_key(ca, monkeypatch, create):
     def requiring(broker, listener):
-        context = create.__get__(broker)(listener)
+        context = create(broker, listener)
         context.verify_mode = ssl.CERT_REQUIRED
         return context
 

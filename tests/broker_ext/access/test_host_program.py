@@ -144,10 +144,7 @@ async def test_the_database_of_session_db_plugin_is_imported_once_and_replaces_n
 
 
 async def test_a_client_is_served_without_the_task_factory_of_the_host():
-    """The host's factory may start tasks eagerly.
-
-    Python 3.11 has no eager factory, so the test records the calls of an ordinary factory.
-    """
+    """The host's factory may start tasks eagerly."""
     made = []
 
     def factory(loop, work, **options):

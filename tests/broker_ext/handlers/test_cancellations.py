@@ -54,7 +54,6 @@ async def test_a_cancellation_fails_only_its_own_message(broker, mishap, said, o
 
 
 async def test_a_cancellation_after_a_failed_task_group_needs_no_periodic_check(broker):
-    """Before Python 3.13, the group leaves the task marked as being cancelled."""
     mishaps, is_done = [awaits_a_cancelled_future, fails_in_a_task_group], asyncio.Event()
 
     async def store(_message):

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import inspect
 import threading
 
 import pytest
@@ -78,7 +79,7 @@ async def assert_is_freed(broker, function, **options):
     async def coroutine(given):
         return await function(given) if is_bad(given) else None
 
-    await add(broker, coroutine if asyncio.iscoroutinefunction(function) else plain, **options)
+    await add(broker, coroutine if inspect.iscoroutinefunction(function) else plain, **options)
     with collector_off():
         for payload in ("bad", "good"):
             await publish(broker, payload)

@@ -1,10 +1,8 @@
 """``start_thread`` and ``stop_thread``: the broker beside synchronous code."""
 
-import gc
 import queue
 import signal
 import socket
-import sys
 
 import pytest
 from amqtt.errors import BrokerError
@@ -43,9 +41,6 @@ def test_the_exception_of_a_resource_reaches_the_caller(tmp_path, error):
 
     with pytest.raises(error, match="no database"):
         broker.start_thread()
-    # asyncio logs the ended task when it is collected. Inside another test's ``ast.parse``, the
-    # formatting of that traceback would make Python 3.11 raise SystemError.
-    gc.collect()
 
 
 def test_the_event_loop_cannot_wait_for_its_own_stop(tmp_path):
@@ -88,7 +83,6 @@ threading.Thread(target=web_server).start()
 
 
 @pytest.mark.campaign
-@pytest.mark.skipif((3, 12) <= sys.version_info < (3, 12, 3), reason="starts no thread at exit")
 def test_the_exit_stops_the_broker_normally_after_the_programs_last_thread(tmp_path):
     with program(tmp_path, run=OUTLIVES_MAIN) as (process, output):
         assert process.wait(TIMEOUT_S) == 0

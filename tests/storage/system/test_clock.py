@@ -45,7 +45,7 @@ def test_the_time_of_a_suspend_counts():
 @pytest.mark.thorough
 @pytest.mark.linux("CLOCK_BOOTTIME")
 def test_a_python_without_the_name_clock_boottime_reads_the_same_clock():
-    """conda-forge's Python 3.11.9 and 3.12.3 lack that name."""
+    """A Python that was built with an old glibc lacks that name."""
     read = (
         "import time; vars(time).pop('CLOCK_BOOTTIME', None);"
         "from broker_ext import DurableBroker;"
