@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 import aiomqtt
 import gmqtt
@@ -45,8 +45,6 @@ PAGE: Final = (Path(broker_ext.__file__).parent / "docs" / "libraries.md").read_
 HOST: Final = "127.0.0.1"
 AGAIN_S: Final = 0.05
 
-P = TypeVar("P")
-
 
 def library(name: str) -> pytest.MarkDecorator:
     """Skip the test if the page does not name the installed release."""
@@ -66,7 +64,7 @@ class Accepted:
         self._packets: list[Packet] = []
         sock.settimeout(REPLY_TIMEOUT_S)
 
-    def next(self, kind: type[P]) -> P:
+    def next[P](self, kind: type[P]) -> P:
         """The next packet of a kind."""
         while True:
             while self._packets:
@@ -91,7 +89,7 @@ class Accepted:
         self.send(Connack(present, 0, properties))
 
 
-Script: TypeAlias = "Callable[[Accepted], object]"
+type Script = Callable[[Accepted], object]
 
 
 class ScriptedBroker:

@@ -9,14 +9,12 @@ from __future__ import annotations
 import ssl
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from broker_ext.access.subjects import with_utf8_names
-
-_Issued = TypeVar("_Issued", x509.Certificate, x509.CertificateRevocationList)
 
 _ONLY_OPENSSL: Final = (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion)
 """The errors for a certificate or CRL that OpenSSL accepts, and `cryptography` does not."""
@@ -91,7 +89,9 @@ def _issuers(der: bytes, cas: Iterable[bytes]) -> Iterator[bytes]:
         yield ca
 
 
-def _with_readable_issuer(load: Callable[[bytes], _Issued], der: bytes) -> _Issued:
+def _with_readable_issuer[Issued: (x509.Certificate, x509.CertificateRevocationList)](
+    load: Callable[[bytes], Issued], der: bytes
+) -> Issued:
     """Parse a certificate or CRL, and convert its names only if necessary. Raises ValueError."""
     try:
         issued = load(der)

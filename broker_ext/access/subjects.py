@@ -61,7 +61,7 @@ def subject_of(der: bytes) -> str:
     try:
         subject = _fields(der)[_SUBJECT]
         return ",".join(_rdn(rdn) for rdn in reversed(_elements(subject.content)))
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise ValueError("the subject of the client certificate cannot be read") from None
 
 
@@ -78,7 +78,7 @@ def end_of(der: bytes) -> datetime:
         _, end = _elements(_fields(der)[_VALIDITY].content)
         year = "%y" if end.tag == _UTC_TIME else "%Y"
         return datetime.strptime(end.content.decode(), f"{year}%m%d%H%M%S%z")
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise ValueError("the dates of the client certificate cannot be read") from None
 
 

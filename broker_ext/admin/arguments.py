@@ -9,13 +9,13 @@ import inspect
 import json
 from collections.abc import Awaitable, Callable
 from functools import cache
-from typing import Annotated, Any, Final, TypeAlias, get_type_hints
+from typing import Annotated, Any, Final, get_type_hints
 
 import msgspec
 
 from broker_ext.admin.errors import OperationRefused
 
-Operation: TypeAlias = Callable[..., Awaitable[Any]]
+type Operation = Callable[..., Awaitable[Any]]
 """``async def name(broker, *, argument: str = "") -> Answer``. Its annotations are the schema of
 the request and of the response."""
 
@@ -24,7 +24,7 @@ PAGE_MAX: Final = 1000
 
 NUMBER_MAX: Final = (1 << 63) - 1
 
-Unsigned: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
+Unsigned = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 """What an ``int`` argument accepts: the range of the store's numbers."""
 
 
@@ -70,6 +70,6 @@ def read_arguments(schema: type[msgspec.Struct], body: bytes) -> dict[str, Any]:
         given: dict[str, Any] = msgspec.to_builtins(msgspec.convert(parsed, schema))
     except msgspec.ValidationError as error:
         raise OperationRefused(400, str(error)[:200]) from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise OperationRefused(400, "the arguments are not JSON") from None
     return given

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
 from broker_ext.metrics.nodes import Cluster
 
-Response: TypeAlias = tuple[int, dict[str, Any]]
+type Response = tuple[int, dict[str, Any]]
 """An HTTP status, and a body."""
 
 

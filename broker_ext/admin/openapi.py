@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
-from typing import Any, TypeAlias, get_type_hints
+from typing import Any, get_type_hints
 
 import msgspec
 
@@ -12,7 +12,7 @@ from broker_ext.admin.arguments import arguments_type
 from broker_ext.admin.declaration import Declaration
 from broker_ext.admin.responses import Failed
 
-Schema: TypeAlias = dict[str, Any]
+type Schema = dict[str, Any]
 
 
 def description(operations: Mapping[str, Declaration], version: str) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from broker_ext.admin.errors import OperationRefused
 
@@ -44,7 +44,7 @@ class GreetingVerdict(StrEnum):
     REFUSED = "refused"
 
 
-AdmitProgram: TypeAlias = Callable[[str, str], asyncio.Protocol]
+type AdmitProgram = Callable[[str, str], asyncio.Protocol]
 """Gets the release and the purpose. Raises OperationRefused, with the code 503 for BUSY."""
 
 

@@ -46,7 +46,7 @@ class SessionScan:
 
     async def sessions(
         self, wanted: Callable[[Consumer], bool], first_read: int = READ_MAX
-    ) -> AsyncGenerator[Consumer, None]:
+    ) -> AsyncGenerator[Consumer]:
         """Yield the records of the wanted sessions, until the end or until the budget is spent.
 
         first_read: The number of records that the caller expects to need.

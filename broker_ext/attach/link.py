@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from itertools import count
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from broker_ext.attach.frames import (
     EXPECTED_ERRORS,
@@ -30,8 +30,6 @@ SILENCE_S: Final = 30
 """The broker ends a connection on which nothing has arrived for this long."""
 PUBLISHES_MAX: Final = 1000
 """How many messages a program publishes at a time on its connection. Further messages wait."""
-
-Reply = TypeVar("Reply", bound=LinkReply)
 
 
 class LinkLost(RuntimeError):
@@ -106,7 +104,7 @@ class ProgramLink(asyncio.Protocol):
         """Send a request whose reply does not matter."""
         self.send(request, next(self._numbers))
 
-    async def ask(self, request: LinkRequest, kind: type[Reply]) -> Reply:
+    async def ask[Reply: LinkReply](self, request: LinkRequest, kind: type[Reply]) -> Reply:
         """Return the reply. Raises the other process's error, or LinkLost.
 
         A cancellation also cancels the other process's task.

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import fields
-from typing import Final, TypeAlias
+from typing import Final
 
 from broker_ext.config.access import AccessSettings, ListenerAccess
 from broker_ext.config.marks import MARK
 from broker_ext.config.review import ListenerOptions
 from broker_ext.config.settings import Settings
 
-Protections: TypeAlias = Mapping[str, set[str]]
+type Protections = Mapping[str, set[str]]
 """The protecting options and plugins that are in force on each listener, by listener name."""
 NO_PROTECTIONS: Final[Protections] = {}
 

@@ -21,13 +21,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from itertools import product
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from storage.api import Subscription
 from storage.engine.owed import began
 from storage.topics.filters import covers, intersection
 
-Positions: TypeAlias = dict[bytes, Subscription]
+type Positions = dict[bytes, Subscription]
 
 
 class Backlogs(NamedTuple):

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import wraps
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self
+from typing import Any, Concatenate, Self
 
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import NoBroker
 from broker_ext.cli.options import StoreOptions, at_store
 from broker_ext.cli.printing import missing_shards, warn_if_incomplete
-
-P = ParamSpec("P")
 
 
 class BrokerOrStore:
@@ -57,7 +55,7 @@ class BrokerOrStore:
         return result
 
 
-def at_broker_or_store(
+def at_broker_or_store[**P](
     command: Callable[Concatenate[BrokerOrStore, P], None],
 ) -> Callable[..., None]:
     """Decorate a command like ``at_store``, but pass a BrokerOrStore as its first argument."""

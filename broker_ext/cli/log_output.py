@@ -162,6 +162,6 @@ def _drop_unwritable_output() -> None:
     for stream in filter(None, (sys.stdout, sys.stderr)):
         try:
             stream.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             with contextlib.suppress(OSError):  # close() fails to flush again, but still closes
                 stream.close()

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Literal, NamedTuple, ParamSpec
+from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Literal, NamedTuple
 
 import typer
 
@@ -16,7 +16,6 @@ from broker_ext.config.data_directory import DATA_VARIABLE, DEFAULT_DATA
 if TYPE_CHECKING:  # commands load what they need when they run
     from storage.encryption.keys import Keyring
 
-P = ParamSpec("P")
 
 DATA_HELP = f"Data directory. Can also be set with {DATA_VARIABLE}."
 
@@ -98,7 +97,7 @@ class StoreOptions(NamedTuple):
     keys: Keys
 
 
-def at_store(command: Callable[Concatenate[StoreOptions, P], None]) -> Callable[..., None]:
+def at_store[**P](command: Callable[Concatenate[StoreOptions, P], None]) -> Callable[..., None]:
     """Decorate a command with the options `--data`, `--key-file` and `--key-env`.
 
     The command receives their values as a StoreOptions in its first argument.

@@ -67,5 +67,5 @@ class StoppedStore:
 def _is_old(data: Path) -> bool:
     try:
         return stored_format(data) < FORMAT
-    except (StoreError, OSError):  # opening the store reports the cause
+    except StoreError, OSError:  # opening the store reports the cause
         return False

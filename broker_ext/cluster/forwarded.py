@@ -36,7 +36,7 @@ async def serve_tunnel(
             else:
                 came_from = origin.host, origin.port
                 await listeners.take(origin.listener, client, came_from, made.append)
-        except (OSError, asyncio.CancelledError):  # refused, or client or standby have left
+        except OSError, asyncio.CancelledError:  # refused, or client or standby have left
             client.close()
 
     def accept(origin: Origin | HandedOverClient) -> tuple[socket.socket, Callable[[], None]]:

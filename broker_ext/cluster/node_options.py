@@ -13,12 +13,12 @@ import math
 from collections.abc import Mapping
 from dataclasses import fields, replace
 from hashlib import sha256
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from broker_ext.config.settings import Settings
 from storage.log.heartbeats import Limits, Profile, Value
 
-Options: TypeAlias = Mapping[str, Value]
+type Options = Mapping[str, Value]
 
 LIMITS: Final = (
     "max_age_s",

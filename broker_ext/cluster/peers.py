@@ -22,7 +22,7 @@ from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from tempfile import NamedTemporaryFile
-from typing import Final, TypeAlias
+from typing import Final
 
 from broker_ext.cluster.certificates import issue
 from broker_ext.listeners.acceptor import Acceptor
@@ -33,7 +33,7 @@ GREETING_S: Final = 5.0
 UNAUTHENTICATED_MAX: Final = 100
 """The limit on connections that have not sent the key yet."""
 
-Handler: TypeAlias = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+type Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 log = logging.getLogger("amqtt_durable.cluster")
 

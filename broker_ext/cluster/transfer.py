@@ -12,7 +12,7 @@ import os
 from collections.abc import Awaitable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -24,8 +24,6 @@ from storage.log import snapshot
 from storage.log.heartbeats import Heartbeat
 from storage.maintenance.files import Kind, database_file, files_in, kind_in
 from storage.system.tasks import Tasks
-
-T = TypeVar("T")
 
 CHUNK_BYTES: Final = 256 << 10
 SILENT_S: Final = 10.0
@@ -40,7 +38,7 @@ class _Offer(msgspec.Struct):
     refusal: str = ""
 
 
-async def _with_timeout(step: Awaitable[T]) -> T:
+async def _with_timeout[T](step: Awaitable[T]) -> T:
     async with asyncio.timeout(SILENT_S):
         return await step
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated, Any, Final, TypeAlias
+from typing import Annotated, Any, Final
 
 from broker_ext.config.validation import (
     Bytes,
@@ -64,9 +64,7 @@ class ShardSettings:
             raise ValueError(f"with shards, max_topic_bytes must be at most {TOPIC_BYTES_MAX}")
 
 
-ShardsSection: TypeAlias = Annotated[
-    ShardSettings, ValueFormat((dict, int), "a number or a mapping")
-]
+ShardsSection = Annotated[ShardSettings, ValueFormat((dict, int), "a number or a mapping")]
 
 
 def shard_settings(configured: dict[str, Any] | int) -> ShardSettings:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Sized
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from broker_ext.connections.reading import LONG_READ_BYTES
 from storage.disk.space import DiskSpace
@@ -28,7 +28,6 @@ from storage.system.threads import LastingExecutor
 
 log = logging.getLogger("amqtt_durable.connection")
 
-T = TypeVar("T")
 
 FREE_BYTES: Final = 16 << 10
 """What each connection may buffer without being counted."""
@@ -98,7 +97,7 @@ class Spool:
         share = self._bytes_max // 2 // max(self.files, 1)
         return max(min(share, LONG_READ_BYTES), FREE_BYTES)
 
-    def in_thread(self, call: Callable[[], T]) -> asyncio.Future[T]:
+    def in_thread[T](self, call: Callable[[], T]) -> asyncio.Future[T]:
         """Run a file operation outside the event loop, after all earlier operations."""
         return asyncio.get_running_loop().run_in_executor(self._thread, call)
 

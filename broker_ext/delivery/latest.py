@@ -9,12 +9,10 @@ queue then gives way at ``max_total_queued_bytes``.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from broker_ext.delivery.ledger import InFlightMessage
 from storage.api import Entry
-
-_Delivery = TypeVar("_Delivery", bound=InFlightMessage)
 
 SWEEP_MIN: Final = 16
 """The minimum number of topics at which deliveries that have left the queue are forgotten."""
@@ -22,18 +20,18 @@ GROWTH_MAX: Final = 2
 """By replacing smaller messages, larger messages may fill a queue to this multiple of its limit."""
 
 
-class LatestQueued(Generic[_Delivery]):
+class LatestQueued[Delivery: InFlightMessage]:
     """The newest queued delivery of each topic.
 
     is_queued: whether a delivery still waits in the queue, and was never sent.
     """
 
-    def __init__(self, is_queued: Callable[[_Delivery], bool]) -> None:
+    def __init__(self, is_queued: Callable[[Delivery], bool]) -> None:
         self._is_queued = is_queued
-        self._by_topic: dict[bytes, _Delivery] = {}
+        self._by_topic: dict[bytes, Delivery] = {}
         self._sweep_at = SWEEP_MIN
 
-    def superseded(self, newer: Entry, queued_bytes: int, bytes_max: int) -> _Delivery | None:
+    def superseded(self, newer: Entry, queued_bytes: int, bytes_max: int) -> Delivery | None:
         """Return the queued delivery that a new message may replace, or None."""
         older = self._by_topic.get(newer.topic)
         if older is None or older.entry is None or not self._is_queued(older):
@@ -42,7 +40,7 @@ class LatestQueued(Generic[_Delivery]):
         fits = newer.size <= size or queued_bytes - size < GROWTH_MAX * bytes_max
         return older if fits else None
 
-    def add(self, topic: bytes, inflight: _Delivery) -> None:
+    def add(self, topic: bytes, inflight: Delivery) -> None:
         """Note a delivery that has entered the queue."""
         if len(self._by_topic) >= self._sweep_at:
             self._by_topic = {t: one for t, one in self._by_topic.items() if self._is_queued(one)}

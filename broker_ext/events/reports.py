@@ -18,7 +18,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from broker_ext.events.outcomes import DeliveryOutcomes
 from broker_ext.events.publisher import DISK_FULL, PREFIX
@@ -77,7 +77,7 @@ _INCARNATION: Final = b"events, receipts"[:INCARNATION_BYTES]
 RESTORED_THROUGH: Final = StateKind[int](b"\x00restored-through", int)
 """The last offset that an earlier generation of the store may have sent."""
 
-_Due: TypeAlias = bytes | int
+type _Due = bytes | int
 """The key of a report of deleted messages, or the consumer id of a dropped backlog."""
 
 

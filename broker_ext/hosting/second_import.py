@@ -9,12 +9,10 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def duplicates_of(value: T, kind: type[T]) -> Iterator[T]:
+def duplicates_of[T](value: T, kind: type[T]) -> Iterator[T]:
     """If a variable of the script has this value, yield the variable's value in other imports."""
     imports = _imports_of_script()
     names = {name for variables in imports for name, one in variables.items() if one is value}

@@ -62,7 +62,7 @@ class RetryEnvelope(NamedTuple):
         encoded, _, message_id = origin.partition(b" ")
         try:
             header = _decode(encoded)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             header = stored.created_ms
         if isinstance(header, int):
             header = _EnvelopeHeader(header, sequence_at(header, stored.offset), "")

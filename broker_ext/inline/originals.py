@@ -42,7 +42,7 @@ class RetainedOriginals:
             return 0
         try:
             (newest,) = await self._store.fetch([offset])
-        except (EntryGone, EntryDamaged):
+        except EntryGone, EntryDamaged:
             return 0
         is_same = (newest.topic, newest.payload) == (copy.topic, copy.payload)
         return offset if is_same and newest.flags & RETAINED else 0

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TypeAlias, TypedDict
+from typing import TypedDict
 
 from storage.api import Entry
 
-Output: TypeAlias = tuple[Entry, float]
+type Output = tuple[Entry, float]
 """A checked message, and the seconds until the message expires, or 0."""
 
 

@@ -14,7 +14,7 @@ import socket
 import ssl
 from collections.abc import Callable, Coroutine
 from enum import Enum, auto
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -46,7 +46,7 @@ class HandedOverTls(msgspec.Struct, array_like=True, frozen=True):
         """Describe a connection whose handshake is done."""
         try:
             fields = msgspec.msgpack.encode(peer.getpeercert())
-        except (ValueError, ssl.SSLError):  # OpenSSL accepts names that Python cannot decode
+        except ValueError, ssl.SSLError:  # OpenSSL accepts names that Python cannot decode
             fields = msgspec.msgpack.encode({})
         return cls(peer.getpeercert(binary_form=True), fields, peer.cipher(), peer.version())
 
@@ -90,9 +90,7 @@ class HandedOverClient(msgspec.Struct, array_like=True, frozen=True):
     server_name: str | None = None
 
 
-PassedHandler: TypeAlias = Callable[
-    [socket.socket, HandedOverClient, bytes], Coroutine[Any, Any, None]
-]
+type PassedHandler = Callable[[socket.socket, HandedOverClient, bytes], Coroutine[Any, Any, None]]
 """Takes over a plain MQTT socket, with the bytes already read.
 
 If the handler raises OSError, the socket is closed.

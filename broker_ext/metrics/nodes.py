@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
 BEHIND_MAX: Final = 10_000
 """The most log records that a standby may lag and still count as ready to take over. A busy owner
 writes this many records in about ten seconds.
 """
 
-Answerer: TypeAlias = Callable[[bytes], Awaitable[bytes]]
+type Answerer = Callable[[bytes], Awaitable[bytes]]
 """Handles another node's request on the owner. Raises ConnectionError for a malformed request."""
 
 

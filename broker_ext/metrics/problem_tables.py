@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from broker_ext.metrics.problem_kinds import (
     ClientProblem,
@@ -19,7 +19,6 @@ from broker_ext.metrics.problem_kinds import (
 if TYPE_CHECKING:
     from broker_ext.metrics.events import Event
 
-T = TypeVar("T")
 
 CLIENTS_MAX: Final = 10_000
 RECENT_MS: Final = 15 * 60_000
@@ -42,7 +41,7 @@ class Streak:
 
 
 @dataclass(slots=True)
-class Recurrence(Generic[T]):
+class Recurrence[T]:
     """The repeated occurrences of one client's problem that is not derived from events.
 
     last: The details of the latest occurrence.
@@ -70,7 +69,7 @@ class Streaks(OrderedDict[str, Streak]):
         self.move_to_end(event.client_id)
 
 
-class Recurrences(OrderedDict[bytes, Recurrence[T]]):
+class Recurrences[T](OrderedDict[bytes, Recurrence[T]]):
     """The recurrences of one kind by client id, the least recent first.
 
     times_min: The number of occurrences that counts as a problem.

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import product
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from broker_ext.access.acl import BRIDGE_STATE
 from broker_ext.access.acl_doubts import confirmed
@@ -28,8 +28,6 @@ from broker_ext.mosquitto.dynsec import (
     RoleRule,
 )
 from storage.topics.filters import covers, intersection, is_wild, unshared
-
-T = TypeVar("T")
 
 _CLIENT_ID: Final = "%c"
 
@@ -320,5 +318,5 @@ def _widest(topics: list[str]) -> list[str]:
     return [one for one in topics if not _is_covered(one, (t for t in topics if t != one))]
 
 
-def _unique(items: Iterable[T]) -> list[T]:
+def _unique[T](items: Iterable[T]) -> list[T]:
     return list(dict.fromkeys(items))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 from amqtt.contexts import BaseContext
 from amqtt.plugins.authentication import AnonymousAuthPlugin
@@ -16,8 +15,6 @@ from broker_ext.attach.logins import RemoteLogins
 from broker_ext.plugin.login_function import FAILS, PLAIN_CALLS_MAX, LoginFailureLog, ProgramLogin
 from broker_ext.wire import Reason
 
-T = TypeVar("T")
-
 
 class _ProgramQueue(LoginQueue):
     """Waits for a program before queueing a login, or a deploy would look like a slow function."""
@@ -26,7 +23,7 @@ class _ProgramQueue(LoginQueue):
         super().__init__(PLAIN_CALLS_MAX)
         self._require_program = require_program
 
-    async def ask(self, login: PendingLogin, check: Callable[[], Awaitable[T]]) -> T:
+    async def ask[T](self, login: PendingLogin, check: Callable[[], Awaitable[T]]) -> T:
         await self._require_program()
         return await super().ask(login, check)
 

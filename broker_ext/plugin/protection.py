@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from broker_ext.config.access import ListenerAccess
 from broker_ext.plugin.access_server import HttpLogins
@@ -29,7 +29,7 @@ NAME_IS_NOT_ENOUGH: Final = (
     "return True, not None, for its users"
 )
 
-HostLogin: TypeAlias = Callable[[SessionView, Callable[[], Awaitable[bool]]], Awaitable[bool]]
+type HostLogin = Callable[[SessionView, Callable[[], Awaitable[bool]]], Awaitable[bool]]
 """Calls the host program's ``_authenticate``. The second argument answers its ``super()`` call."""
 
 

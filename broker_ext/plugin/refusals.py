@@ -362,7 +362,7 @@ def _takes_session(method: Any) -> bool:
     """Whether amqtt could call a method. Another one may log its plugin in at some service."""
     try:
         inspect.signature(method).bind_partial(session=None)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from sortedcontainers import SortedList
 
@@ -13,7 +13,6 @@ from broker_ext.wire import valid_filter
 from storage.rows.names import NameCache
 from storage.topics.filters import is_nested_share, is_shared, is_wild
 
-T = TypeVar("T")
 FOUND_MAX: Final = 4096
 FOUND_BYTES_MAX: Final = 256 << 10
 """The limits of a history reader's cache, in topics and in bytes of topics."""
@@ -23,7 +22,7 @@ LOOKS_MAX: Final = 1000
 """How many topics a search examines without a pause. This takes one or two milliseconds."""
 
 
-def remembered(find: Callable[[bytes], T]) -> Callable[[bytes], T]:
+def remembered[T](find: Callable[[bytes], T]) -> Callable[[bytes], T]:
     """Wrap a function of a topic in a bounded cache. The function must not return None."""
     cache: NameCache[bytes, T] = NameCache(FOUND_MAX, FOUND_BYTES_MAX)
 
@@ -37,7 +36,7 @@ def remembered(find: Callable[[bytes], T]) -> Callable[[bytes], T]:
     return look
 
 
-class TopicTree(Generic[T]):
+class TopicTree[T]:
     """Topic -> value, with a search for the topics that match a filter.
 
     The topics are sorted as bytes. Topics that begin with the same levels are neighbours, so the

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -68,9 +68,6 @@ class _Versioned(msgspec.Struct, frozen=True):
     unfinished: str = ""
 
 
-T = TypeVar("T", ShardsManifest, ShardLabel, _Versioned)
-
-
 def shard_directory(data: Path, index: int) -> Path:
     """Return the data directory of one shard."""
     return data / f"shard-{index}"
@@ -100,10 +97,10 @@ def read_label(directory: Path) -> ShardLabel | None:
     return _read(directory / LABEL, ShardLabel)
 
 
-def _read(file: Path, kind: type[T]) -> T | None:
+def _read[T: (ShardsManifest, ShardLabel, _Versioned)](file: Path, kind: type[T]) -> T | None:
     try:
         return msgspec.json.decode(file.read_bytes(), type=kind)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, msgspec.DecodeError) as error:
         raise StoreUnusable(str(file), f"it cannot be read: {error}") from error

@@ -15,7 +15,7 @@ Nothing is stored. After a restart, the first slow failures set the retries asid
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Final
 
 from storage.api.outbox import Claimed, Message
 
@@ -28,7 +28,7 @@ SAVED_MS_MAX: Final = 5_000
 POLL_MS: Final = 5_000
 """How often to look for other due retries while some are set aside. Each look is a commit."""
 
-Place: TypeAlias = tuple[int, int]
+type Place = tuple[int, int]
 """The position of a message in its queue, as (due_ms, id)."""
 FRONT: Final[Place] = (0, 0)
 

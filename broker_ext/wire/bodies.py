@@ -7,7 +7,7 @@ that is shorter or longer than its fields is malformed.
 
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from broker_ext.wire import kinds
 from broker_ext.wire.errors import (
@@ -48,8 +48,6 @@ from broker_ext.wire.packets import (
 )
 from broker_ext.wire.properties import Properties, Property, encode_properties, read_properties
 from broker_ext.wire.reasons import Reason, valid_reason
-
-_Filter = TypeVar("_Filter", SubscribeFilter, bytes)
 
 FILTERS_MAX: Final = 65_536
 """The limit of filters per SUBSCRIBE or UNSUBSCRIBE. Each takes some 300 bytes until answered."""
@@ -337,7 +335,9 @@ def read_in_steps(request: LongRequest, version: int) -> Iterator[Subscribe | Un
         yield head._replace(filters=tuple(names))
 
 
-def _extend_in_steps(filters: list[_Filter], more: Iterator[_Filter]) -> Iterator[None]:
+def _extend_in_steps[Filter: (SubscribeFilter, bytes)](
+    filters: list[Filter], more: Iterator[Filter]
+) -> Iterator[None]:
     while some := list(islice(more, STEP_FILTERS_MAX)):
         filters += some
         if len(filters) > FILTERS_MAX:

@@ -11,7 +11,7 @@ there are none, which is always so before MQTT 5; `reason` is 0 there, except in
 No repr shows a payload or a password (P13).
 """
 
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from broker_ext.wire.properties import Properties
 
@@ -231,7 +231,7 @@ class Auth(NamedTuple):
     properties: Properties | None = None
 
 
-Packet: TypeAlias = (
+type Packet = (
     Connect
     | Connack
     | Publish

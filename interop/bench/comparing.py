@@ -6,7 +6,7 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from interop.bench.brokers import Kind, fresh
 from interop.bench.client import Lost
@@ -17,7 +17,7 @@ from interop.bench.scenarios import Figures, Sizes, scenarios
 from interop.bench.starting import start
 from interop.bench.table import median, number, table
 
-Runs: TypeAlias = "dict[str, dict[str, list[Figures]]]"
+type Runs = dict[str, dict[str, list[Figures]]]
 """Broker -> scenario -> the figures of each repetition; those that failed are left out."""
 
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from time import perf_counter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from broker_ext.broker import Broker
 from broker_ext.config.settings import Settings
@@ -32,7 +32,7 @@ WORKERS: Final = (1, 4, 16)
 PAYLOAD: Final = b"x" * 100
 POLL_S: Final = 0.001
 
-Every: TypeAlias = "dict[str, list[float]]"
+type Every = dict[str, list[float]]
 
 
 def run(stores: Sequence[str], repeat: int, messages: int) -> tuple[list[str], Every]:

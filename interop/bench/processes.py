@@ -7,9 +7,7 @@ import multiprocessing as mp
 import os
 import time
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
-T = TypeVar("T")
 _FORK = mp.get_context("fork")
 
 
@@ -17,7 +15,7 @@ class Failed(Exception):
     """The work raised, died, or took too long."""
 
 
-class Process(Generic[T]):
+class Process[T]:
     """Runs ``work(go)`` in a child process, which is killed when the ``with`` block ends.
 
     The work calls ``go()`` when it is ready. That call blocks until the parent calls ``start``.

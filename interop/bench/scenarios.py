@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from broker_ext.wire import PUBACK_HEAD, two_bytes
 from interop.bench.brokers import Broker
@@ -31,7 +31,7 @@ from interop.bench.client import (
 from interop.bench.packets import Shape
 from interop.bench.processes import Failed, Process
 
-Figures: TypeAlias = dict[str, float]
+type Figures = dict[str, float]
 
 PAYLOAD_BYTES: Final = 100
 WINDOW: Final = 100

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
 
 from interop.bench.stacks import Stack
 from interop.bench.table import median, number, table
 
-Figures: TypeAlias = dict[str, float]
+type Figures = dict[str, float]
 """The results of one turn, by their headings. The first figure is the one that is compared."""
 
 

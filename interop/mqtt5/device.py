@@ -10,15 +10,13 @@ import abc
 import asyncio
 import threading
 from collections.abc import Coroutine, Mapping
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from tests.support.waiting import REPLY_TIMEOUT_S, wait_until
 
 HOST: Final = "127.0.0.1"
 NEVER: Final = 0xFFFF_FFFF
 """Session Expiry Interval: never [MQTT5 3.1.2.11.2]."""
-
-T = TypeVar("T")
 
 
 class Will(NamedTuple):
@@ -140,7 +138,7 @@ class Loop:
         self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self._thread.start()
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine there, and wait for it."""
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(REPLY_TIMEOUT_S)
 

@@ -69,7 +69,7 @@ def can_make_hosts():
     try:
         with Host():
             return True
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return False
 
 

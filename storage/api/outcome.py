@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
 
-_Result_co = TypeVar("_Result_co", covariant=True)
-
-
-class Operation(Generic[_Result_co]):
+class Operation[Result_co]:
     """An operation of a batch. Unless it is refused, its outcome has the type in brackets."""
 
     __slots__ = ()

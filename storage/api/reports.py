@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from enum import IntFlag
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -102,7 +102,7 @@ class MessagesDeleted(msgspec.Struct, tag=2, array_like=True, frozen=True):
     scope: Scope = Scope.ALL
 
 
-ConsumerPosition: TypeAlias = tuple[int, tuple[int, ...]]
+ConsumerPosition = tuple[int, tuple[int, ...]]
 """A consumer's cursor and unacknowledged offsets, at the time when messages became
 undeliverable."""
 
@@ -128,7 +128,7 @@ class StoredReport(NamedTuple):
     report: SessionDeleted | MessagesDeleted
 
 
-Reported: TypeAlias = StoredReport | Snapshot
+Reported = StoredReport | Snapshot
 """What the operations of a batch have left for the broker: reports, and new dropped backlogs."""
 
 REPORTS: Final = StateKind[SessionDeleted | MessagesDeleted](

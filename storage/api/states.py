@@ -9,13 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 import msgspec
 
 from storage.api.outcome import Operation
-
-_Value = TypeVar("_Value")
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -43,7 +41,7 @@ class StateReads(Protocol):
         ...
 
 
-class StateKind(Generic[_Value]):
+class StateKind[Value]:
     """Encodes and decodes the states of one type.
 
     prefix: the beginning of all their keys. A kind with a single state uses the prefix as its key.
@@ -52,7 +50,7 @@ class StateKind(Generic[_Value]):
 
     def __init__(self, prefix: bytes, layout: object) -> None:
         self.prefix = prefix
-        self._decoder: msgspec.msgpack.Decoder[_Value] = msgspec.msgpack.Decoder(layout)
+        self._decoder: msgspec.msgpack.Decoder[Value] = msgspec.msgpack.Decoder(layout)
 
     def has(self, key: bytes) -> bool:
         """Return whether a key is of this kind."""
@@ -62,17 +60,17 @@ class StateKind(Generic[_Value]):
         """Return the keys of this kind, in their order."""
         return sorted(filter(self.has, keys))
 
-    def put(self, value: _Value, key: bytes = b"") -> PutState:
+    def put(self, value: Value, key: bytes = b"") -> PutState:
         """Return the operation that stores a value. The key defaults to the prefix."""
         return PutState(key or self.prefix, _encode(value))
 
-    def decode(self, packed: bytes | None) -> _Value | None:
+    def decode(self, packed: bytes | None) -> Value | None:
         """Decode a state. Return None if ``packed`` is None or has another layout."""
         try:
             return None if packed is None else self._decoder.decode(packed)
         except msgspec.DecodeError:
             return None
 
-    async def read(self, store: StateReads, key: bytes = b"") -> _Value | None:
+    async def read(self, store: StateReads, key: bytes = b"") -> Value | None:
         """Read a value, or None if the state is missing or damaged. Raises StoreUnavailable."""
         return self.decode(await store.state(key or self.prefix))

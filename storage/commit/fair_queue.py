@@ -8,12 +8,9 @@ from __future__ import annotations
 
 from heapq import heappop, heappush
 from itertools import count
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T]:
     """Items that wait for a number of bytes."""
 
     __slots__ = ("_arrivals", "_heap", "_last_ranks", "_served_rank")

@@ -7,13 +7,13 @@ import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import compress
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from storage.api import DropQos0, Entry, Op, Outcome, Prune, Retain, settle
 from storage.api.errors import StoreError
 from storage.commit.steps import SharedSteps
 
-Done: TypeAlias = Callable[[Outcome], None]
+type Done = Callable[[Outcome], None]
 """Called in the event loop with the outcome of an operation, or the exception that it met."""
 
 log = logging.getLogger("amqtt_durable.store")

@@ -9,13 +9,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, cast
 
 from storage.api import Advance, AdvanceMany, Outcome
 
-_Context = TypeVar("_Context")
-
-StepDone: TypeAlias = Callable[[int, _Context, Outcome], None]
+type StepDone[_Context] = Callable[[int, _Context, Outcome], None]
 """Called with a step's consumer id, the context that was submitted with it, and its outcome."""
 
 log = logging.getLogger("amqtt_durable.store")

@@ -47,7 +47,7 @@ def read(name: str) -> int | None:
     try:
         with os.fdopen(open_regular(_path(name)), "rb") as file:
             raw = file.read(U64.size)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return int.from_bytes(raw, "big") if len(raw) == U64.size else None
 

@@ -33,6 +33,6 @@ def copies_on_write(directory: Path) -> bool:
     """Return whether overwriting a file in a directory is known to take new space."""
     try:
         _, file_system = mount_of(directory.resolve())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return file_system in _COPY_ON_WRITE

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from storage.api import HistoryRange, settle
 from storage.engine.reads.read_priorities import FEW_ENTRIES, ReadPriority
@@ -47,7 +47,7 @@ class _WaitingRead(NamedTuple):
     answer: asyncio.Future[HistoryRange]
 
 
-_OnePass: TypeAlias = Callable[[Sequence[Query]], Awaitable[list[Answer]]]
+type _OnePass = Callable[[Sequence[Query]], Awaitable[list[Answer]]]
 
 
 class WaitingReaders:

@@ -18,11 +18,9 @@ from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from threading import Lock
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from storage.api import settle
-
-T = TypeVar("T")
 
 HEAD_START_S: Final = 0.025
 """The longest pause of the event loop, which is enough to write the rows of a thousand clients."""
@@ -72,13 +70,13 @@ class StoreThread(ABC):
         if self._rest.locked():
             self._rest.release()
 
-    async def run(self, job: Callable[[Any], T]) -> T:
+    async def run[T](self, job: Callable[[Any], T]) -> T:
         """Run a job, and return its result."""
         future: asyncio.Future[T] = self._loop.create_future()
         self.post(job, partial(settle, future))
         return await future
 
-    async def run_first(self, job: Callable[[Any], T]) -> T:
+    async def run_first[T](self, job: Callable[[Any], T]) -> T:
         """Run a job ahead of the queued jobs, and return its result."""
         future: asyncio.Future[T] = self._loop.create_future()
         self._urgent.append(partial(self._do, job, partial(settle, future)))

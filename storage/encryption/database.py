@@ -31,7 +31,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 from storage.api.errors import SealKeyMissing, SealKeyWrong
@@ -44,7 +44,6 @@ from storage.rows.meta import MetaDamaged, read_identity
 if TYPE_CHECKING:
     from storage.encryption.xaes import Xaes
 
-T = TypeVar("T")
 
 security = logging.getLogger("amqtt_durable.security")
 
@@ -331,12 +330,12 @@ class EncryptedDatabase:
         self._database = database
         self._database_keys = database_keys
 
-    def write(self, work: Callable[[WriteTxn], T], *, frees: bool = False) -> T:
+    def write[T](self, work: Callable[[WriteTxn], T], *, frees: bool = False) -> T:
         return self._database.write(
             lambda txn: work(EncryptedTxn(txn, self._database_keys)), frees=frees
         )
 
-    def read(self, work: Callable[[ReadTxn], T]) -> T:
+    def read[T](self, work: Callable[[ReadTxn], T]) -> T:
         # EncryptedTxn expects a write transaction, but ``work`` calls only the read methods
         return self._database.read(lambda txn: work(EncryptedTxn(txn, self._database_keys)))  # type: ignore[arg-type]
 

@@ -158,7 +158,7 @@ def _parse(text: str, source: str) -> Keyring:
 def _decode(word: str) -> bytes | None:
     try:
         secret = base64.b64decode(word, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return None
     return secret if len(secret) == KEY_BYTES else None
 

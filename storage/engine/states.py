@@ -7,14 +7,11 @@ STATE  key -> the value in MessagePack; checksum, seeded with the key's CRC-32
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TypeVar
 from zlib import crc32
 
 from storage.api import PutState, StateKind
 from storage.rows.checksum import CRC_BYTES, is_sound, with_crc
 from storage.rows.kv import ReadTxn, Space, WriteTxn
-
-T = TypeVar("T")
 
 
 def put(txn: WriteTxn, op: PutState) -> None:
@@ -38,7 +35,7 @@ def keys(txn: ReadTxn) -> tuple[bytes, ...]:
     return tuple(key for key, _ in txn.scan(Space.STATE))
 
 
-def of_kind(txn: ReadTxn, kind: StateKind[T], infix: bytes = b"") -> Iterator[tuple[bytes, T]]:
+def of_kind[T](txn: ReadTxn, kind: StateKind[T], infix: bytes = b"") -> Iterator[tuple[bytes, T]]:
     """Yield the key and value of each intact state of a kind. The caller may change states
     meanwhile.
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from storage.api import Entry, Subscription
 from storage.api.errors import RecordDamaged
@@ -27,8 +27,6 @@ from storage.rows.kv import U64, Database, ReadTxn, Space, WriteTxn
 from storage.rows.meta import Identity, StoreCounters, read_counters, read_identity
 from storage.rows.names import NameCache
 from storage.rows.records import ConsumerRow
-
-T = TypeVar("T")
 
 ACQUIRED_MAX: Final = 1024
 ACQUIRED_SUBSCRIPTIONS_MAX: Final = 16_384
@@ -111,7 +109,7 @@ class WriterState:
                 for filter_state, sub in self.filter_states.of(subscriptions_of(txn, progress.id)):
                     filter_state.join(progress, sub)
 
-    def change(
+    def change[T](
         self, database: Database, work: Callable[[WriteTxn], T], *, frees: bool = False
     ) -> T:
         """Run ``work`` in a transaction and commit it. If anything raises, neither the database nor

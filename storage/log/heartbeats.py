@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -33,8 +33,8 @@ NAMESAKE_HEARTBEATS: Final = 20
 log = logging.getLogger("amqtt_durable.cluster")
 
 
-Value: TypeAlias = bool | int | float | str | None
-Limits: TypeAlias = dict[str, tuple[Value, str]]
+type Value = bool | int | float | str | None
+type Limits = dict[str, tuple[Value, str]]
 """For each option, the value in force and the node that configured the value."""
 
 

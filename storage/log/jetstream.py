@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from nats.aio.client import Client
 from nats.aio.msg import Msg
@@ -39,8 +39,6 @@ from storage.log.stream import (
 )
 from storage.system.tasks import abandon
 from storage.system.timeline import utc
-
-T = TypeVar("T")
 
 LOG_BYTES_MAX: Final = 10 << 30
 
@@ -318,7 +316,7 @@ class JetStream:
             abandon(*asking)
         raise failure
 
-    async def _at_leader(self, work: Callable[[Client], Coroutine[Any, Any, T]], size: int) -> T:
+    async def _at_leader[T](self, work: Callable[[Client], Coroutine[Any, Any, T]], size: int) -> T:
         """Run requests that transfer about ``size`` bytes, preferably on the leader's link.
 
         Raises StoreUnavailable.
@@ -326,7 +324,7 @@ class JetStream:
         client = self.links.clients(self._leader or "")[0]
         return await self._while_leading(work(client), client, self._leader, size)
 
-    async def _while_leading(
+    async def _while_leading[T](
         self, work: Awaitable[T] | Future[T], client: Client, leader: str | None, size: int
     ) -> T:
         """Wait for an answer, with a timeout that grows with ``size``.
@@ -360,7 +358,7 @@ class JetStream:
             await self._info()
         return await self._at_leader(lambda client: _request(client, subject, question), size)
 
-    def _wait_for(self, work: Coroutine[Any, Any, T]) -> T:
+    def _wait_for[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Block the commit thread while the loop runs ``work``. Raises StoreUnavailable."""
         with unanswered():
             return asyncio.run_coroutine_threadsafe(work, self._loop).result(ANSWER_S_MAX)

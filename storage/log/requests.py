@@ -10,7 +10,7 @@ import json
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from nats.aio.client import Client
 from nats.aio.msg import Msg
@@ -28,8 +28,8 @@ NOT_ENABLED: Final = (10039, 10076)
 WRONG_LAST_SEQUENCE: Final = (10071, 10164)
 _NO_MESSAGE, _NO_STREAM, _NO_REPLICAS = 10037, 10059, 10074
 
-Answer: TypeAlias = dict[str, Any]
-Ask: TypeAlias = Callable[[str, Mapping[str, Any]], Awaitable[Answer]]
+type Answer = dict[str, Any]
+type Ask = Callable[[str, Mapping[str, Any]], Awaitable[Answer]]
 """Calls ``request`` with a subject and a body, on a connection that is already chosen."""
 
 

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from storage.api.errors import (
     REPAIR_ADVICE,
@@ -283,7 +283,7 @@ def _sha256(file: Path) -> str:
         return hashlib.file_digest(reading, "sha256").hexdigest()
 
 
-Renew: TypeAlias = Callable[[Path, Kind], tuple[Identity, int]]
+type Renew = Callable[[Path, Kind], tuple[Identity, int]]
 """Gives a restored database a new generation. Returns its identity and head."""
 
 

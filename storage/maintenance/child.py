@@ -7,15 +7,12 @@ from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from multiprocessing import get_context
 from pathlib import Path
-from typing import TypeVar
 
 from storage.api.errors import StoreCorrupt
 from storage.system.platform import native
 
-T = TypeVar("T")
 
-
-def run_in_child(data: Path, work: Callable[[], T]) -> T:
+def run_in_child[T](data: Path, work: Callable[[], T]) -> T:
     """Call ``work`` in a process of its own.
 
     LMDB trusts the pages of its file, so a damaged page can end the process that reads it. Then

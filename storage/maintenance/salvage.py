@@ -9,14 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from storage.maintenance.inspect import try_read
 from storage.rows.blocks import Block, Damage
 from storage.rows.kv import U64, Database, ReadTxn, Space
 
-T = TypeVar("T")
-Row: TypeAlias = tuple[bytes, bytes]
+type Row = tuple[bytes, bytes]
 
 PAGE_ROWS: Final = 1000
 PAGE_BYTES: Final = 4 << 20
@@ -40,7 +39,7 @@ class Salvage:
         self.unread: set[Space] = set()
         self.mixed: set[Space] = set()
 
-    def read(self, work: Callable[[ReadTxn], T]) -> T | None:
+    def read[T](self, work: Callable[[ReadTxn], T]) -> T | None:
         """Return what ``work`` returns, or None if a row that it needs is damaged."""
         return None if self._database is None else try_read(self._database, work)
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from storage.api.entry import Entry
 from storage.api.errors import MessageDamaged
@@ -14,8 +14,6 @@ from storage.api.outbox import FOREVER_MS, AuditRecord, Backlog, Message, State,
 from storage.outbox.rows import COUNTS_PREFIX, NAME_PREFIX, MessageRow, decode_audit
 from storage.outbox.tables import body_of, read_queue, row_of, said_of
 from storage.rows.kv import U64, ReadTxn, Space
-
-T = TypeVar("T")
 
 SEARCH_STEP: Final = 500
 """How many keys of an index ``find`` reads in one transaction, so that other reads get a turn."""
@@ -105,7 +103,7 @@ def audit(txn: ReadTxn, after: int, limit: int) -> list[AuditRecord]:
 class InTransaction(Protocol):
     """Runs a function in a read transaction."""
 
-    async def __call__(self, work: Callable[[ReadTxn], T], /) -> T: ...
+    async def __call__[T](self, work: Callable[[ReadTxn], T], /) -> T: ...
 
 
 class _OffsetSearch:

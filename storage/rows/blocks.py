@@ -347,7 +347,7 @@ class Block:
             entry: Entry = _new(Entry, fields)
             if bits & _HAS_MORE or size > LARGE_BYTES:
                 entry = _unpack(body, bits, crc, entry)
-        except (IndexError, StructError):  # another program wrote it
+        except IndexError, StructError:  # another program wrote it
             raise Damage(offset) from None
         if size > LARGE_BYTES:
             self._large[position] = entry
@@ -375,7 +375,7 @@ class Block:
             name = _name(self.packed_names, topic)
             entry = Entry(offset, name, body, bits & _QOS, bits & _FLAGS, client)
             return _unpack(body, bits, crc, entry) if bits & _HAS_MORE else entry
-        except (IndexError, StructError):  # another program wrote it
+        except IndexError, StructError:  # another program wrote it
             raise Damage(offset) from None
 
     def entries(self, positions: Iterable[int]) -> Iterator[Entry]:

@@ -12,11 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from enum import IntEnum, unique
 from struct import Struct
-from typing import Final, Protocol, TypeAlias, TypeVar
+from typing import Final, Protocol
 
-T = TypeVar("T")
-
-Rows: TypeAlias = dict[tuple["Space", bytes], bytes]
+type Rows = dict[tuple["Space", bytes], bytes]
 """(space, key) -> value."""
 
 KEY_BYTES_MAX: Final = 510
@@ -178,7 +176,7 @@ class WriteTxn(ReadTxn, Protocol):
 class Database(Protocol):
     """An open database file. ``write`` is called in one thread, ``read`` in another."""
 
-    def write(self, work: Callable[[WriteTxn], T], *, frees: bool = False) -> T:
+    def write[T](self, work: Callable[[WriteTxn], T], *, frees: bool = False) -> T:
         """Run ``work`` in a transaction and commit it. If anything raises, nothing changes.
 
         ``work`` may run again in a new transaction, for example after LMDB has grown its map.
@@ -187,7 +185,7 @@ class Database(Protocol):
         """
         ...
 
-    def read(self, work: Callable[[ReadTxn], T]) -> T:
+    def read[T](self, work: Callable[[ReadTxn], T]) -> T:
         """Run ``work`` in a transaction that reads. Raises StoreUnavailable, and its exceptions."""
         ...
 

@@ -7,7 +7,7 @@ beginning and a hash, and the row's value has the whole name. Names are compared
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import Final, TypeVar
+from typing import Final
 
 from storage.rows.kv import U64, ReadTxn, blinded
 
@@ -15,8 +15,6 @@ KEPT_BYTES: Final = 400
 """A name up to this length is its own key. A longer name keeps this many bytes, so that prefix
 searches work."""
 
-K = TypeVar("K")
-V = TypeVar("V")
 
 _EMPTY: Final = b"\x00"
 """The key of the empty name. A key cannot be empty, and no MQTT string contains NUL
@@ -45,7 +43,7 @@ def subscription_key(txn: ReadTxn, consumer_id: int, topic_filter: bytes) -> byt
     return U64.pack(consumer_id) + blinded(txn, filter_hash(topic_filter))
 
 
-class NameCache(dict[K, V]):
+class NameCache[K, V](dict[K, V]):
     """A cache that limits both its number of items and their total size (P12).
 
     A full cache forgets everything, so that a look-up needs no bookkeeping.

@@ -25,7 +25,7 @@ from functools import lru_cache
 from itertools import chain
 from operator import attrgetter
 from struct import Struct
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -48,9 +48,6 @@ from storage.rows.blocks import Damage, decode_message, encode_message
 from storage.rows.checksum import checked, with_crc
 from storage.rows.kv import U64, U64_U64, Rows, Space
 from storage.rows.names import key_of
-
-R = TypeVar("R")
-T = TypeVar("T")
 
 NONE: Final = 0xFFFF_FFFF_FFFF_FFFF
 """Stands for None in a u64."""
@@ -178,12 +175,12 @@ _NUMBERS: Final = attrgetter(*(field.name for field in fields(ConsumerRow)[5:-5]
 """Fields that are stored as they are, in the order of the row."""
 
 
-def sound(decode: Callable[[R], T], rows: Iterable[R]) -> Iterator[T]:
+def sound[R, T](decode: Callable[[R], T], rows: Iterable[R]) -> Iterator[T]:
     """Decode rows in their order. Damaged ones are left out; ``check`` reports them."""
     for row in rows:
         try:
             found = decode(row)
-        except (Damage, RecordDamaged):
+        except Damage, RecordDamaged:
             continue
         yield found
 

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
 
-Time = TypeVar("Time", int, float)
-
-
-def doubled(pause: Time, shortest: Time, longest: Time) -> Time:
+def doubled[Time: (int, float)](pause: Time, shortest: Time, longest: Time) -> Time:
     """Return the pause that follows another pause, or ``shortest`` after no pause."""
     return max(min(2 * pause, longest), shortest)
 
 
-class Backoff(Generic[Time]):
+class Backoff[Time: (int, float)]:
     """A pause that doubles from ``shortest`` to ``longest``, in the unit of those two.
 
     pause: the current pause.

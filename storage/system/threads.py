@@ -12,9 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
 from threading import BoundedSemaphore, Thread, current_thread, main_thread
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 def is_main_thread() -> bool:
@@ -22,7 +20,7 @@ def is_main_thread() -> bool:
     return current_thread() is main_thread()
 
 
-def in_daemon_thread(call: Callable[[], T], name: str) -> asyncio.Future[T]:
+def in_daemon_thread[T](call: Callable[[], T], name: str) -> asyncio.Future[T]:
     """Make a call that may hang for good, in a thread that does not keep the process alive."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
@@ -59,7 +57,7 @@ class LastingExecutor(Executor):
         self._pool = pool
         self._slots = BoundedSemaphore(workers_max)
 
-    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Call a function in another thread."""
         try:
             if self._pool is None:
@@ -75,7 +73,7 @@ class LastingExecutor(Executor):
         Thread(target=self._run, args=(call, future), name=self._name).start()
         return future
 
-    def _run(self, call: Callable[[], T], future: Future[T]) -> None:
+    def _run[T](self, call: Callable[[], T], future: Future[T]) -> None:
         with self._slots:
             if not future.set_running_or_notify_cancel():
                 return

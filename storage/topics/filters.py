@@ -16,9 +16,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from itertools import combinations, starmap, zip_longest
 from operator import itemgetter
-from typing import Final, NamedTuple, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Final, NamedTuple, Self
 
 
 def is_shared(topic_filter: bytes) -> bool:
@@ -147,7 +145,7 @@ def _compile_pattern(pattern: bytes) -> _FilterPattern:
     )
 
 
-class Filters(dict[bytes, T]):
+class Filters[T](dict[bytes, T]):
     """A dictionary of topic filter -> value (not None), which finds the values for a topic.
 
     A match costs one look-up for each pattern, however many filters there are. ``drop`` removes a

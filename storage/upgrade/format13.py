@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from struct import Struct, unpack_from
-from typing import Any, ClassVar, Final, NamedTuple, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -39,8 +39,6 @@ from storage.upgrade.layouts import (
     decode_entries,
 )
 from storage.upgrade.trees import Damaged
-
-T = TypeVar("T")
 
 _COUNTERS: Final = FixedLayout(
     "head:Q floor:Q coarse:Q seen_ms:Q bytes_max:Q next_consumer:Q next_message:Q next_claim:Q"
@@ -120,7 +118,7 @@ class _JournalState:
         self.inbound.difference_update(step.released)
 
 
-def unpacked(packed: bytes, layout: type[T], what: str) -> T:
+def unpacked[T](packed: bytes, layout: type[T], what: str) -> T:
     """Decode MessagePack. Raises Damaged."""
     try:
         return msgspec.msgpack.decode(packed, type=layout)

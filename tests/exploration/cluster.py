@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from itertools import pairwise
 from pathlib import Path
 from threading import Event
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from storage.api import Batch, Entry, LogState, Op, Outcome, Retain
 from storage.api.errors import LeadershipLost, ReplicaMismatch, StoreUnavailable
@@ -30,8 +30,6 @@ from storage.rows.meta import StoreCounters, read_counters
 from tests.exploration.choices import Chooser, Option, Usual
 from tests.exploration.loop import ControlledLoop, LoopClock
 from tests.exploration.world import Violation
-
-T = TypeVar("T")
 
 STEPS_MAX: Final = 20_000
 MESSAGES: Final = 2
@@ -52,7 +50,7 @@ class Rows:
         new_identity().write(self)
         StoreCounters().write(self)
 
-    def write(self, work: Callable[[WriteTxn], T], *, frees: bool = False) -> T:
+    def write[T](self, work: Callable[[WriteTxn], T], *, frees: bool = False) -> T:
         del frees
         before = [dict(space) for space in self.spaces]
         try:
@@ -61,7 +59,7 @@ class Rows:
             self.spaces = before
             raise
 
-    def read(self, work: Callable[[ReadTxn], T]) -> T:
+    def read[T](self, work: Callable[[ReadTxn], T]) -> T:
         return work(self)
 
     def scrub(self) -> None: ...
@@ -131,7 +129,7 @@ class Disk(DurableStore):
 
     async def _connect(self, file: Path, *, create: bool) -> None: ...
 
-    async def _opened(self, boot: Callable[[bool, Any], T]) -> T:
+    async def _opened[T](self, boot: Callable[[bool, Any], T]) -> T:
         self._writer = self._reader = self.thread
         self._is_open = True
         return await self._in_writer(lambda rows: boot(False, rows))

@@ -427,7 +427,7 @@ async def test_a_slow_consumer_overtaken_by_pruning_is_reset_without_a_silent_ga
                     got += [p.payload for p in await client.publishes(10)]
                 floor += 40
                 await prune(broker, min(floor, BACKLOG))
-        except (AssertionError, ConnectionError):  # the broker closed the connection
+        except AssertionError, ConnectionError:  # the broker closed the connection
             await client.close()
         assert got == payloads(1, len(got))
         assert len(got) < BACKLOG

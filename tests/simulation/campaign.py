@@ -42,7 +42,7 @@ def shrunk(plan, rule, runs_max=250):
     def fails(smaller):
         try:
             findings = run(smaller).findings
-        except (LookupError, ValueError):  # its steps or options no longer fit together
+        except LookupError, ValueError:  # its steps or options no longer fit together
             return False
         return any(one.rule == rule for one in findings)
 

@@ -64,7 +64,7 @@ async def _checks_of(link: SocketLink) -> list[dict[str, Any]] | None:
     try:
         _, body = await link.get("/health/ready")
         checks: list[dict[str, Any]] = json.loads(body)["checks"]
-    except (Unreachable, ValueError, LookupError):
+    except Unreachable, ValueError, LookupError:
         return None
     return checks
 

@@ -71,7 +71,7 @@ class SocketLink:
             if status == HTTPStatus.OK:
                 return answer["result"]
             message = answer["error"]["message"]
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             raise Unreachable("its answer is cut off", was_asked=True) from None
         if status == HTTPStatus.MISDIRECTED_REQUEST:
             raise Unreachable(message)
@@ -132,7 +132,7 @@ class SocketLink:
         try:
             with address(self._path) as where:
                 reader, writer = await asyncio.open_unix_connection(where)
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             raise Unreachable("its process is not running, or is starting") from None
         except OSError:  # the backlog of the socket is full
             raise Unreachable(SILENT) from None
@@ -140,7 +140,7 @@ class SocketLink:
             writer.write(request)
             head, _, content = (await reader.read()).partition(b"\r\n\r\n")
             return int(head.split(maxsplit=2)[1]), content
-        except (OSError, ValueError, IndexError):
+        except OSError, ValueError, IndexError:
             raise Unreachable(
                 "it closed the connection without an answer", was_asked=True
             ) from None

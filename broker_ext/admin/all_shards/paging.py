@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Mapping, Sequence
 from itertools import islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from broker_ext.admin.arguments import PAGE_MAX
 from broker_ext.admin.errors import OperationRefused
@@ -23,7 +23,7 @@ BOOKMARKS_MAX: Final = 10_000
 FIRST_BOOKMARK: Final = SHARDS_MAX * NUMBERS_PER_SHARD
 """Bookmarks are larger than all ids, so that an id is never mistaken for a bookmark."""
 
-Places: TypeAlias = tuple[int, ...]
+type Places = tuple[int, ...]
 """For each shard, the number of the row at which a list continues, or 0."""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from broker_ext.admin.all_shards.link import ShardLink, Unreachable
 from broker_ext.admin.all_shards.paging import Bookmarks
@@ -16,7 +16,7 @@ from broker_ext.metrics.events import Events
 from broker_ext.wire.home import home_of
 from storage.system.clock import Clock
 
-Result: TypeAlias = dict[str, Any]
+type Result = dict[str, Any]
 """A result as JSON. ``broker_ext.admin.responses`` has its keys."""
 
 

@@ -12,7 +12,7 @@ otherwise stop, and then makes the message a dead letter.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from broker_ext.history.followers import records_of
 from broker_ext.sessions.groups.member import Member, MemberIdentity
@@ -22,7 +22,7 @@ from storage.api.errors import RecordDamaged, StoreError
 if TYPE_CHECKING:
     from broker_ext.sessions.groups.group import Group
 
-ReadingLogins: TypeAlias = Callable[[MemberIdentity, bytes], set[Hashable]]
+type ReadingLogins = Callable[[MemberIdentity, bytes], set[Hashable]]
 """Returns the ways to log in, such as listeners, with which ACL files let a client read a topic."""
 
 

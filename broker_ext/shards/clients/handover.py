@@ -111,7 +111,7 @@ class HomeLink:
         try:
             try:
                 self._send_all()
-            except (BrokenPipeError, ConnectionResetError):  # the shard may have restarted
+            except BrokenPipeError, ConnectionResetError:  # the shard may have restarted
                 self._disconnect()
                 self._send_all()
         except BlockingIOError:
@@ -266,7 +266,7 @@ async def handle_passed(
     """Call a handler, and close the socket if the handler raises OSError or is cancelled."""
     try:
         await handler(sock, client, first)
-    except (OSError, asyncio.CancelledError):  # the client left, or the shard stops
+    except OSError, asyncio.CancelledError:  # the client left, or the shard stops
         sock.close()
 
 

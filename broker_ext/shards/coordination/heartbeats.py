@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterable
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 import msgspec
 from nats.aio.msg import Msg
@@ -24,7 +24,7 @@ BEHIND_S: Final = 5.0
 SAMPLES_MAX: Final = 7200
 """One hour of heartbeats. A longer lag is reported as one hour."""
 
-Phase: TypeAlias = Literal["lost", "starting", "up", "stalled", "stopping", "stopped"]
+Phase = Literal["lost", "starting", "up", "stalled", "stopping", "stopped"]
 """The state that a shard reports.
 
 lost: the shard has no position in this log.

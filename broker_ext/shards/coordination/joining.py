@@ -19,7 +19,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from broker_ext.history.resume import Finding, Verdict
 from broker_ext.shards.coordination.heartbeats import HEARTBEAT_S
@@ -39,12 +38,10 @@ from broker_ext.shards.messages.group_assignment import Memberships
 from storage.api import is_client_or_handler
 from storage.api.errors import ResumeHistoryUnavailable, StoreUnavailable
 
-T = TypeVar("T")
-
 log = logging.getLogger("amqtt_durable.shards")
 
 
-async def until_answered(ask: Callable[[], Awaitable[T]]) -> T:
+async def until_answered[T](ask: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request to NATS until it is answered."""
     while True:
         with suppress(StoreUnavailable):

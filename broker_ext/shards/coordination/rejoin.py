@@ -94,7 +94,7 @@ class StateExchange:
         try:
             asker = read_header(message.data).shard
             question = self._codec.unpack([message.data], _REQUEST)
-        except (ValueError, StoreError):  # the requesting shard logs the missing answer
+        except ValueError, StoreError:  # the requesting shard logs the missing answer
             return
         if state is None:
             return

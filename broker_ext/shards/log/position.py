@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 from broker_ext.shards.log.states import MEMBERS, POSITION, LogPosition
 from broker_ext.shards.messages.group_assignment import Memberships, MembershipTable
@@ -22,8 +21,6 @@ from storage.api import Outcome, StateKind, Store
 from storage.api.errors import StoreUnusable
 from storage.commit.committer import Committer
 from storage.commit.policy import Wait
-
-T = TypeVar("T")
 
 
 async def read_position(store: Store, keys: set[bytes]) -> tuple[LogPosition | None, Memberships]:
@@ -36,7 +33,7 @@ async def read_position(store: Store, keys: set[bytes]) -> tuple[LogPosition | N
     return position, memberships
 
 
-async def _read(store: Store, kind: StateKind[T]) -> T:
+async def _read[T](store: Store, kind: StateKind[T]) -> T:
     stored = await kind.read(store)
     if stored is None:
         reason = "its position in the shared log is damaged; restore a backup of it"

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from struct import Struct
 from struct import error as StructError  # noqa: N812 - it is a class
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -42,10 +42,8 @@ QOS_BITS: Final = 3
 ONLY_RETAINED: Final = 0x80
 """A message flag: update the retained message, but deliver nothing to subscribers."""
 
-LoggedMessage: TypeAlias = tuple[bytes, bytes, int, bytes, int, bytes]
+type LoggedMessage = tuple[bytes, bytes, int, bytes, int, bytes]
 """Topic, payload, flags, origin, expiry date in milliseconds (0 for no expiry), properties."""
-
-T = TypeVar("T")
 
 
 class GroupMembership(NamedTuple):
@@ -193,7 +191,7 @@ class RecordCodec:
             records.append(header + body[begin:end])
         return records
 
-    def unpack(self, records: list[bytes], decoder: msgspec.msgpack.Decoder[T]) -> T:
+    def unpack[T](self, records: list[bytes], decoder: msgspec.msgpack.Decoder[T]) -> T:
         """Return the contents of records, from their first fragment to their last.
 
         Raises ValueError, SealKeyMissing, SealKeyWrong.

@@ -13,7 +13,7 @@ import logging
 import os
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
@@ -46,7 +46,7 @@ _ID: Final = "amqtt-durable-id"
 _COUNT: Final = "amqtt-durable-shards"
 _GIVEN_UP: Final = "amqtt-durable-given-up"
 
-Listener: TypeAlias = Callable[[Msg], Awaitable[None]]
+type Listener = Callable[[Msg], Awaitable[None]]
 
 log = logging.getLogger("amqtt_durable.shards")
 

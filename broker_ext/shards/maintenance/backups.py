@@ -17,7 +17,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -59,12 +59,10 @@ from storage.rows.kv import WriteTxn
 from storage.rows.meta import StoreCounters
 from storage.system.files import make_directory, rename, sync_directory, write_file
 
-T = TypeVar("T")
-
 _SHARDS: Final = "shard-*"
 
 
-def back_up_shards(
+def back_up_shards[T](
     data: Path, target: Path, back_up: Callable[[Path, Path], T], without_log: Callable[[], None]
 ) -> tuple[list[T], dict[Path, str]]:
     """Copy all shards to a new directory, which appears only when it is complete.

@@ -35,7 +35,7 @@ def is_unfinished(data: Path, command: str) -> bool:
     """Return whether a command has begun to fill a directory, and has not finished."""
     try:
         return read_json(data / MANIFEST) == {"unfinished": command}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

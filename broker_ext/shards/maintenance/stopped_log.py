@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
 
 from broker_ext.shards.directory import LOG, NATS, RETIRED, has_log
 from broker_ext.shards.log.states import MEMBERS, POSITION, LogPosition
@@ -27,7 +26,7 @@ from storage.maintenance.files import database_file, kind_in, locked, open_datab
 from storage.rows.kv import Database, ReadTxn, Space, WriteTxn
 from storage.system.files import rename, sync_directory
 
-_Answers: TypeAlias = dict[tuple[bytes, int], dict[int, int]]
+type _Answers = dict[tuple[bytes, int], dict[int, int]]
 """One shard's ``PollAnswer.subscribers``, by log id and record number."""
 
 

@@ -88,6 +88,6 @@ class Bypass:
             if read_header(heard.data).shard == self._codec.shard:
                 return
             messages = self._codec.unpack([heard.data], _MESSAGES)
-        except (ValueError, StoreError):  # the reader of the log reports a missing key
+        except ValueError, StoreError:  # the reader of the log reports a missing key
             return
         self._delivery.route_unlogged(messages, are_own=False)

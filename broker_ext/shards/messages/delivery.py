@@ -12,7 +12,7 @@ topic prefix that only this group reads (``routing.private_copies``).
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final, TypeAlias
+from typing import Final
 from zlib import crc32
 
 from broker_ext.routing.audience import Receiver
@@ -33,7 +33,7 @@ TOPICS_MAX: Final = 65_536
 TOPICS_BYTES_MAX: Final = 4 << 20
 """Limits the topic cache, because a client can use a new topic for each message (P12)."""
 
-_Interest: TypeAlias = tuple[bool, tuple[GroupAssignment, ...]]
+type _Interest = tuple[bool, tuple[GroupAssignment, ...]]
 """Whether a filter of this shard may match a topic, and the groups of all shards that match it."""
 _NO_INTEREST: Final[_Interest] = False, ()
 

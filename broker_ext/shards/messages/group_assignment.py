@@ -18,7 +18,7 @@ While a group has a durable member anywhere, only shards that store its messages
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from broker_ext.routing.private_copies import private_prefix
 from broker_ext.routing.topics import filter_of
@@ -37,7 +37,7 @@ then shows the groups that would lose messages with the shard (``coordination.sk
 SLOTS_MAX: Final = 1000
 """The most members of one shard that count towards its share of the messages."""
 
-Memberships: TypeAlias = dict[bytes, dict[int, GroupMembership]]
+type Memberships = dict[bytes, dict[int, GroupMembership]]
 """Memberships by group name and shard number."""
 
 

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from interop.bench.brokers import Broker, Kind, fresh
 from interop.bench.bulk.shapes import SHAPES, Scene
@@ -18,10 +18,10 @@ from interop.bench.fleet.load import raise_file_limit
 from interop.bench.processes import Process
 from interop.bench.table import median, number, table
 
-Figures: TypeAlias = dict[str, float]
-Load: TypeAlias = Callable[[int], Awaitable[None]]
+type Figures = dict[str, float]
+type Load = Callable[[int], Awaitable[None]]
 """Puts the broker at a port under load."""
-Results: TypeAlias = tuple[list[str], dict[str, dict[str, list[Figures]]]]
+type Results = tuple[list[str], dict[str, dict[str, list[Figures]]]]
 
 SLOW_S: Final = 8.0
 TOGETHER_S: Final = 600.0

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from interop.bench.brokers import Broker
 from interop.bench.fleet.load import Client, Fleet
@@ -26,7 +26,7 @@ FLUSHES_FIELD: Final = 15
 """Positions in a block device's file ``stat``. Linux has counted flushes since version 5.5."""
 WARM_UP_S: Final = 2.0
 
-TrafficKind: TypeAlias = Literal["retained", "queued", "qos1"]
+type TrafficKind = Literal["retained", "queued", "qos1"]
 
 
 def publish_randomly(

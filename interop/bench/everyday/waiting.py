@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from broker_ext.wire import PUBCOMP_HEAD, PUBREC_HEAD, PUBREL_HEAD, two_bytes
 from interop.bench.brokers import Broker, fresh, kind_of_store, of_checkout
@@ -25,7 +25,7 @@ from interop.bench.scenarios import Figures
 BACKGROUND_RATE: Final = 200
 BACKLOG_MESSAGES: Final = 500
 
-Round: TypeAlias = Callable[[], None]
+type Round = Callable[[], None]
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 from itertools import product
-from typing import Final, TypeAlias
+from typing import Final
 
 from interop.bench.brokers import Broker, Kind, fresh
 from interop.bench.client import Lost
@@ -19,7 +19,7 @@ from interop.bench.fleet.load import Fleet, raise_file_limit
 from interop.bench.fleet.shapes import SHAPES
 from interop.bench.table import median, number, table
 
-Figures: TypeAlias = dict[str, float]
+type Figures = dict[str, float]
 
 DEVICES: Final = 1000
 SECONDS: Final = 3.0

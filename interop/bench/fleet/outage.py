@@ -94,7 +94,7 @@ def _live_traffic(port: int) -> Iterator[list[float]]:
         yield latencies_s
         ours.send(None)
         latencies_s += ours.recv()
-    except (EOFError, BrokenPipeError):
+    except EOFError, BrokenPipeError:
         raise Lost("live messages did not arrive") from None
     finally:
         ours.close()

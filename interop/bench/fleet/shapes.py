@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 from interop.bench.fleet.load import Client, Fleet
 
-Start: TypeAlias = Callable[[], None]
+type Start = Callable[[], None]
 
 AWAKE: Final = 50
 WAKES_MAX: Final = 12_000

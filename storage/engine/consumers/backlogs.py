@@ -41,7 +41,7 @@ from functools import cache
 from heapq import merge
 from itertools import groupby, islice, repeat
 from operator import itemgetter
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from storage.api import (
@@ -93,7 +93,7 @@ CACHED_COUNTS_MAX: Final = 16_384
 CACHED_LATEST_MAX: Final = 32_768
 """How many rows, and how many ``keep: latest`` entries, ``CountCache`` keeps: about 15 MB."""
 
-_Latest: TypeAlias = dict[tuple[bytes, int], tuple[int, IndexEntry | None]]
+type _Latest = dict[tuple[bytes, int], tuple[int, IndexEntry | None]]
 """(topic, QOS0 or 0) -> the offset of its newest entry, and that entry if it is owed."""
 
 

@@ -27,7 +27,7 @@ from functools import cached_property
 from heapq import merge
 from itertools import chain, groupby, islice
 from operator import itemgetter
-from typing import Final, TypeAlias
+from typing import Final
 
 from storage.api import BLOCK_ENTRIES_MAX, HISTORY_CLIENT_ID, DroppedQos0, DropQos0, Erase, Loss
 from storage.engine.consumers.records import (
@@ -57,7 +57,7 @@ DROP_BYTES_MAX: Final = 4 << 20
 DROP_BLOCKS_MAX: Final = 64
 """The limits of one ``DropQos0``: dropped messages, their total size, and rewritten blocks."""
 
-Matches: TypeAlias = dict[FilterState, list[int]]
+type Matches = dict[FilterState, list[int]]
 """For each filter, the positions of the matching entries within one block."""
 
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from operator import itemgetter
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -29,7 +29,7 @@ from storage.rows.kv import U64, ReadTxn, Space, WriteTxn
 from storage.rows.meta import StoreCounters
 from storage.topics.prefilter import Prefilter
 
-TopicWatermarks: TypeAlias = dict[bytes, int]
+type TopicWatermarks = dict[bytes, int]
 
 ROW_WATERMARKS: Final = 512
 """The maximum number of watermarks in a row. Long rows would fragment an LMDB file."""

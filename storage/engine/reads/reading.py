@@ -23,7 +23,7 @@ from contextlib import suppress
 from functools import cache, cached_property
 from heapq import merge
 from itertools import chain, compress
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from storage.api import HISTORY_CLIENT_ID, Accept, Entry, HistoryRange, Loss, Missed
 from storage.api.errors import EntryDamaged, EntryGone
@@ -72,13 +72,13 @@ class Query(NamedTuple):
     subscribed: bool = False
 
 
-Wanted: TypeAlias = tuple[int, list[int] | None]
+type Wanted = tuple[int, list[int] | None]
 """A search's request for a block: the block's key, and the offsets that the index lists in the
 block. To search a whole block, the request has any offset of the block, and None."""
-Given: TypeAlias = tuple[BlockRange, bool, int]
+type Given = tuple[BlockRange, bool, int]
 """The reply to ``Wanted``: the block, whether only a few entries need decoding, and the bytes to
 charge to the search's slice."""
-Steps: TypeAlias = Generator[Wanted, Given, None]
+type Steps = Generator[Wanted, Given]
 
 
 class _Full(Exception):

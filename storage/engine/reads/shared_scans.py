@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from functools import cache, partial
 from heapq import heappop, heappush
-from typing import Final, TypeAlias
+from typing import Final
 
 from storage.api import HistoryRange
 from storage.api.errors import EntryDamaged
@@ -38,9 +38,9 @@ SHARED_MIN: Final = 16
 EXTEND_MIN: Final = 32
 """From this many subscribers on, indexing the newest blocks in memory pays off."""
 
-Answer: TypeAlias = HistoryRange | EntryDamaged
-_Running: TypeAlias = Generator[Wanted, Given, Answer]
-_Waiting: TypeAlias = tuple[int, _Running, list[int] | None]
+type Answer = HistoryRange | EntryDamaged
+type _Running = Generator[Wanted, Given, Answer]
+type _Waiting = tuple[int, _Running, list[int] | None]
 """The number of a query, its search, and the offsets that it wants of a block."""
 
 

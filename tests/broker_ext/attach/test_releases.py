@@ -50,8 +50,10 @@ async def test_problems_names_a_refused_release(broker, monkeypatch, purpose):
 
 def describe(kind, classes):
     """Return the name of a type, and add a line to ``classes`` for each class that it contains."""
+    if isinstance(kind, typing.TypeAliasType):
+        return describe(kind.__value__, classes)
     if arguments := typing.get_args(kind):
-        name = typing.get_origin(kind).__name__.replace("UnionType", "Union")
+        name = typing.get_origin(kind).__name__
         return f"{name}[{', '.join(describe(one, classes) for one in arguments)}]"
     if not isinstance(kind, type):
         return repr(kind)

@@ -266,7 +266,7 @@ def is_accepted_as_websocket(broker: Serving) -> bool:
         with connect(address, subprotocols=[Subprotocol("mqtt")]) as websocket:
             websocket.send(CONNECT)
             return websocket.recv() == CONNACK
-    except (ConnectionError, WebSocketException):
+    except ConnectionError, WebSocketException:
         return False
 
 

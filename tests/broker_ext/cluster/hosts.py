@@ -114,7 +114,7 @@ class Host:
                     session.get("http://localhost/health/ready") as answer,
                 ):
                     checks = (await answer.json())["checks"]
-        except (aiohttp.ClientError, FileNotFoundError):
+        except aiohttp.ClientError, FileNotFoundError:
             return "no answer"
         return "; ".join(one["reason"] for one in checks if one["state"] == "failing")
 

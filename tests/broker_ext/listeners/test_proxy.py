@@ -102,7 +102,7 @@ def test_a_malformed_header_is_refused(data):
 def test_a_damaged_header_is_refused_or_has_a_valid_address(data, at, damage):
     try:
         header, _ = read_header(data[:at] + damage + data[at + 1 :], 1000)
-    except (ValueError, EOFError):
+    except ValueError, EOFError:
         return
     host, port = header.source or SOURCE
     assert str(ip_address(host)) == host

@@ -255,7 +255,7 @@ async def rest(client: Client) -> Any:
     """The next packet of a connection that the broker has closed, None at its end."""
     try:
         return await client.any()
-    except (AssertionError, ConnectionError):
+    except AssertionError, ConnectionError:
         return None
 
 

@@ -17,15 +17,13 @@ from contextlib import contextmanager
 from itertools import count as numbers
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final, TypeVar
+from typing import Final
 
 from broker_ext.wire.home import home_of
 from tests.support.platforms import SHARDS, require_linux
 from tests.support.ports import HOST, free_port
 from tests.support.processes import COMMAND
 from tests.support.waiting import wait_until
-
-T = TypeVar("T")
 
 SHARDS_TIMEOUT_S: Final = 90.0
 NATS: Final = "nats-server"
@@ -110,7 +108,7 @@ class Served:
         """Wait until the successor of a killed child serves."""
         self.wait_for(lambda: self.pid(child) != self._killed[child])
 
-    def wait_for(self, condition: Callable[[], T]) -> T:
+    def wait_for[T](self, condition: Callable[[], T]) -> T:
         """Wait until something is true. Fails with the log, at once if the supervisor has ended."""
 
         def check() -> T:

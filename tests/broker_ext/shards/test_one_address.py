@@ -24,7 +24,7 @@ EACH = 24
 async def is_connected(client):
     try:
         await client.until_ping()
-    except (AssertionError, OSError):
+    except AssertionError, OSError:
         return False
     return True
 

@@ -167,7 +167,7 @@ def table(word=""):
     yield ["---"] * (1 + len(Figures._fields))
     for name, scenario in SCENARIOS.items():
         if word in name:
-            yield name, *map(max, *(measure(scenario, seed) for seed in (1, 2, 3)))
+            yield name, *map(max, *(measure(scenario, seed) for seed in (1, 2, 3)), strict=True)
 
 
 if __name__ == "__main__":

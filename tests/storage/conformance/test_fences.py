@@ -8,7 +8,6 @@ generation, ``Detach`` marks a record as offline, and ``Discard`` deletes it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 import pytest
 
@@ -36,7 +35,7 @@ from tests.storage.harness import NOW_MS, A, B, C, Database, message
 
 pytestmark = pytest.mark.thorough
 
-Make: TypeAlias = Callable[[int, bytes], Op]
+type Make = Callable[[int, bytes], Op]
 
 FENCED: dict[str, Make] = {
     "Advance": lambda who, inc: Advance(

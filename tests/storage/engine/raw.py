@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Literal, TypeAlias, TypeVar
+from typing import Final, Literal
 
 from storage import open_store
 from storage.api import Store
@@ -15,8 +15,7 @@ from storage.disk.store import FILES
 from storage.rows.kv import U64, Space, WriteTxn
 from tests.storage.harness import Database
 
-T = TypeVar("T")
-Kind: TypeAlias = Literal["lmdb", "sqlite"]
+type Kind = Literal["lmdb", "sqlite"]
 
 KINDS: Final[tuple[Kind, ...]] = ("lmdb", "sqlite")
 
@@ -51,7 +50,7 @@ class Files:
     def database(self) -> Database:
         return Database(self)
 
-    def alter(self, work: Callable[[WriteTxn], T]) -> T:
+    def alter[T](self, work: Callable[[WriteTxn], T]) -> T:
         """Do something to the rows of a closed database, behind the store's back."""
         if self.kind == "lmdb":
             lmdb = LmdbDatabase(self.file, "os", None, create=False)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 from storage.api.errors import ClaimNotHeld, ReissueRefused
 from storage.api.outbox import (
@@ -45,7 +45,7 @@ from storage.api.outbox import (
     WaitingCounts,
 )
 
-Put: TypeAlias = Callable[[dict[Any, Any], Any, Any], None]
+type Put = Callable[[dict[Any, Any], Any, Any], None]
 """(table, key, value): sets or deletes (None), and remembers how to undo that."""
 
 
