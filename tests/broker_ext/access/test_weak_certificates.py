@@ -1,5 +1,7 @@
 """The refusal of a certificate that OpenSSL considers weak names the cause."""
 
+import ssl
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -26,6 +28,9 @@ def _weak(_in_its_folder, request):
         by_openssl("weak", "ca", key=SHORT)
     elif request.param == "digest":
         by_openssl("weak", "ca", digest="sha1")
+        with suppress(ssl.SSLError):
+            ssl.create_default_context().load_cert_chain("weak.crt", "weak.key")
+            pytest.skip(f"{ssl.OPENSSL_VERSION} does not check the digest of its own certificate")
     else:
         by_openssl("old-ca", key=SHORT)
         by_openssl("weak", "old-ca")
