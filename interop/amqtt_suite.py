@@ -14,8 +14,6 @@ plugins (deprecated), or with a plugin manager that a test has mocked, gets ours
 and stop.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import importlib.util

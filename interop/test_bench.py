@@ -1,7 +1,5 @@
 """Smoke tests of ``interop.bench``: each benchmark runs with ``--tiny`` and reports its results."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -4,8 +4,6 @@ All tests but the first use a scripted broker. A test is skipped if the installe
 library differs from the version that the page names.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

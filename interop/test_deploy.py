@@ -3,8 +3,6 @@
 The README of `deploy/` says what is not tested.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

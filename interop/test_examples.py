@@ -1,7 +1,5 @@
 """The programs of `examples/` run as they are, with the configuration that they print."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -3,8 +3,6 @@
 The marker ``campaign`` keeps a slow test out of a plain ``pytest`` run.
 """
 
-from __future__ import annotations
-
 import signal
 from contextlib import ExitStack
 from functools import partial

@@ -4,8 +4,6 @@ Each scenario is run by each library: paho-mqtt, aiomqtt and gmqtt, and MQTT.js 
 are installed. paho does it on both stores, the others on one.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

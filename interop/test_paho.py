@@ -4,8 +4,6 @@ The broker is a process that is killed and restarted with the same port and data
 AMQTT_DURABLE_LONG=1 or `--long`, the takeover test runs for a minute instead of seconds.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """A backend gets one receipt for every command across kills. Also runs `examples/commands.py`."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

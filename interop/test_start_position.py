@@ -3,8 +3,6 @@
 The position is in User Properties. The broker is `amqtt -c broker.yaml`, on both stores.
 """
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Iterator
 from pathlib import Path

@@ -6,8 +6,6 @@ YAML, on the same directory or on a backup of it. Exits with 1 if a promise was 
 With `--messages N` it measures the upgrade of N queued messages instead (Linux only).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -5,8 +5,6 @@ all write calls. The journal of the file system and the card's own copying come 
 for an idle broker is `write_bytes`, which also sees pages that are changed through a memory map.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

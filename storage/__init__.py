@@ -4,8 +4,6 @@ Importing this package loads no other module of the store. A command that only a
 broker needs little more than ``storage.system``, and a container runs `health` every few seconds.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import weakref

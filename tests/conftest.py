@@ -4,8 +4,6 @@ Adds ``--long``, ``--slow-store`` and ``--slow-link``, keeps temporary files in 
 test that leaves a task running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import gc

@@ -3,8 +3,6 @@
 A test declares its promise with a marker such as ``@pytest.mark.promise("P5")``.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The options, commands and links in the README and the manual match the code, and `docs` works."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from itertools import pairwise

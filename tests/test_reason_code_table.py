@@ -1,7 +1,5 @@
 """The reason code table in the manual's page ``mqtt`` matches the source."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

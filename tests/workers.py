@@ -1,7 +1,5 @@
 """A pytest plugin that runs whole folders in parallel, and keeps all workers busy."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from importlib import import_module

@@ -4,8 +4,6 @@ Each such line can also be intended: `site/Hall A/door` looks like two topic fil
 AS_WRITTEN above the line says so, and Mosquitto can still read the file.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache

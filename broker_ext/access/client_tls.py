@@ -6,8 +6,6 @@ including CAs that follow mosquitto-tls(7). Every certificate in the CA file is 
 an intermediate CA.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ $7$ITERATIONS$SALT$DIGEST  PBKDF2 with SHA-512, in base64 (Mosquitto 2.x)
 $argon2id$...              Argon2 in the PHC string format
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import os

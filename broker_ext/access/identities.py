@@ -1,7 +1,5 @@
 """Restrictions on clients whose credentials are valid: denied users, and permitted client ids."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

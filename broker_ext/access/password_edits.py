@@ -4,8 +4,6 @@ A lock lets only one process edit a file at a time. Comments and the lines of ot
 The file is replaced atomically where possible.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

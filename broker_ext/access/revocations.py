@@ -4,8 +4,6 @@ A CA is its name and its key. Its certificate may be renewed, and its successor 
 name and repeat its serial numbers. Signatures are verified only if a name and a serial match.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

@@ -11,8 +11,6 @@ multi-valued RDN, and in escapes. That package also refuses some names that Open
     subject         SEQUENCE OF SET OF SEQUENCE { OBJECT IDENTIFIER, value }
 """
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The operation ``about``, which reports the broker's version and uptime."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from broker_ext.admin import responses

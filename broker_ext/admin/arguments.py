@@ -3,8 +3,6 @@
 Client ids and topics can be plain JSON strings, because MQTT requires them to be UTF-8.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Reports the state of the two-way bridges to the admin API."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

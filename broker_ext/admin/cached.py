@@ -3,8 +3,6 @@
 The longer a query takes, the longer its result is reused.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Every node answers these operations itself, even a standby.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Literal, NotRequired, TypedDict, cast

@@ -7,8 +7,6 @@ The broker keeps the file locked. A client ignores a file that is not locked, be
 program may have taken the port of a killed broker.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -4,8 +4,6 @@ Broker time follows the monotonic clock, so the two differ after the system cloc
 (``storage.system.timeline``).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from storage.system.timeline import EARLIEST_MS, Timeline

@@ -7,8 +7,6 @@ CannotOperate           the text is one line that says what failed and what to d
     +-- ShardUnanswered a shard has got the request, and has not answered
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 CONTINUE_AT: Final = "; the search has run out of time, and can continue at "

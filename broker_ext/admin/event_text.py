@@ -1,7 +1,5 @@
 """Formats events as sentences for operators. The log shows the same events as fields."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

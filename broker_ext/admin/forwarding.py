@@ -4,8 +4,6 @@ Different hosts own different shards, so without forwarding no host could show a
 cluster without shards, a standby refers the caller to the owner instead.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable
 from typing import Any

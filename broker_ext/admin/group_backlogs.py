@@ -1,7 +1,5 @@
 """Finds the backlogs that shared subscriptions lose with their last persistent member."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

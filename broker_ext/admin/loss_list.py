@@ -8,8 +8,6 @@ places of their own, because a borrowed client id causes the same kind of loss a
 The same choice merges the lists of shards.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable
 from operator import itemgetter

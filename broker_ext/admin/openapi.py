@@ -1,7 +1,5 @@
 """The OpenAPI 3.1 document, generated from the types of the operations."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from typing import Any, get_type_hints

@@ -1,7 +1,5 @@
 """Operations on the broker as a whole: metrics, events, groups and retained messages."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

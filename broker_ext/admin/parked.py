@@ -1,7 +1,5 @@
 """Lists the backlogs that nothing delivers, and deletes such a backlog before its deadline."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from broker_ext.admin import responses

@@ -3,8 +3,6 @@
 ``broker_ext.metrics.problems`` detects the problems. This module selects and formats them.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ connection from there, and has its own limits. So programs never use up the comm
     <verdict> <text>
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from enum import StrEnum

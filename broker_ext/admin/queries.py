@@ -5,8 +5,6 @@ never waits for the event loop, and also works inside the loop. ``kick`` changes
 another thread has to wait for the loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from datetime import datetime

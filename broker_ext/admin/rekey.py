@@ -5,8 +5,6 @@ in an environment variable cannot change while the broker runs. The work is done
 transactions between the broker's commits (``storage.encryption.rekey``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ The history is read from the session's cursor, in the same way as for delivery. 
 counts the total size of a backlog.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Final
 

@@ -5,8 +5,6 @@ sessions; and the online sessions that are not listed yet. A page token is the l
 followed by a position: an index in the first part, and the last client id in the other parts.
 """
 
-from __future__ import annotations
-
 import heapq
 from contextlib import aclosing
 from dataclasses import dataclass

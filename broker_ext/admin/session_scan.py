@@ -4,8 +4,6 @@ The store has no index of users and no count of sessions. So a request reads REC
 most, and the next request continues after the last record. Nothing is read between requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Operations on shards. One shard answers, and knows the other shards from their heartbeats."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, Literal, TypedDict
 

@@ -5,8 +5,6 @@ session's position is then past the message, so only that queue can tell what be
 The same applies to a message that a ``subscribe`` rejects.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from broker_ext.admin import responses

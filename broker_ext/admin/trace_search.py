@@ -10,8 +10,6 @@ subscriber may have acknowledged a newer message before an older message. The in
 after the recent history, because the index lacks the QoS 0 messages that were not queued.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial

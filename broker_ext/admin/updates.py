@@ -3,8 +3,6 @@
 All open dashboards share one poll of the broker. Nothing is polled while none is open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Opens a program's connection to the control socket. ``admin.program_route`` is the other end."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """In the broker: starts and stops one handler as its ``Election`` decides."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

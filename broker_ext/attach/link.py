@@ -1,7 +1,5 @@
 """One end of a connection between a program and its broker. Both ends ask and answer."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """In the program: the data directory in which the broker's control socket is expected."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """In the broker: asks the login function of the newest attached program, and fails closed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Only the names are compared, because a path may be relative to another working directory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import fields
 from typing import Final

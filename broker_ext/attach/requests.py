@@ -1,7 +1,5 @@
 """In the broker: answers the requests for which a program needs no start."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from broker_ext.admin.queries import connected_clients, kick_client, retained_payloads

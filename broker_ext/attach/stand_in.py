@@ -1,7 +1,5 @@
 """In the broker: a handler whose functions pass each call to an attached program."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from operator import attrgetter
 from typing import Final

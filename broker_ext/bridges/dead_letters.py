@@ -1,7 +1,5 @@
 """The dead letters of a bridge, in both directions."""
 
-from __future__ import annotations
-
 import logging
 
 from broker_ext.config.bridges import BRIDGE_PREFIX

@@ -6,8 +6,6 @@ resending the same message. One large message could therefore block a bridge for
 and packet id have arrived. This module only makes the decisions, and does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from enum import Enum, auto
 from typing import Final, NamedTuple

@@ -17,8 +17,6 @@ A release without parking may give the session ``up/#`` and leave the parked rec
 missing mark reveals that. The filter then goes back to 0, so what it has sent since is owed again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from itertools import product
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The state and helpers that a bridge keeps from one connection to the next."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from broker_ext.bridges.downloads import Downloads

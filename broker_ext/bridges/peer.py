@@ -1,7 +1,5 @@
 """Presents the remote broker to the bridge's session as if it were a connected client."""
 
-from __future__ import annotations
-
 from broker_ext.bridges.connection import BridgeConnection
 from broker_ext.bridges.sending import BridgeSender
 from broker_ext.connections.close_reasons import LOST

@@ -12,8 +12,6 @@ strikes and proofs is the *culprit*, and becomes a dead letter. As long as the c
 the remote broker is at fault, and nothing is given up.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Sequence
 from dataclasses import dataclass

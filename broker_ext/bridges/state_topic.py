@@ -5,8 +5,6 @@ is never resent: it is lost only with the connection, which triggers the will. W
 flight, it counts towards the remote broker's Receive Maximum.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_ext.bridges.connection import BridgeConnection

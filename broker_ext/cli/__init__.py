@@ -13,8 +13,6 @@ Exit codes:
 - 130: the command was interrupted.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 The broker cannot do so, because the operator may see its data directory under another path.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 from pathlib import Path

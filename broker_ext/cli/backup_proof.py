@@ -11,8 +11,6 @@ The copy of a replica is complete if it contains that record. Only a running nod
 the copy of a stopped replica never counts as complete.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Sends a command to the broker that serves a store or, if none runs, to the store itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from types import TracebackType

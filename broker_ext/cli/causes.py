@@ -5,8 +5,6 @@ exception or with no exception. Only the texts tell these dead letters apart, so
 compared without their values. In doubt, two causes differ: a deletion cannot be undone.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

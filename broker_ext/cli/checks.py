@@ -1,7 +1,5 @@
 """The health checks that are not ok, as `problems`, `top` and `history` show them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final

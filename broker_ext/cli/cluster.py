@@ -4,8 +4,6 @@
 configuration files and certificates for each host.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

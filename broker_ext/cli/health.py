@@ -1,7 +1,5 @@
 """The command `health`, which fetches `/health/ready` through the control socket."""
 
-from __future__ import annotations
-
 import typer
 
 from broker_ext.admin.client import readiness

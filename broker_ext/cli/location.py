@@ -6,8 +6,6 @@ The order of precedence is the same as for `serve`: `--data`, the option `data` 
 running broker is found beside the file.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Callable, Iterator
@@ -73,7 +71,7 @@ def _located(command: Callable[..., Any], *, takes_config: bool) -> Callable[...
             raise
 
     keyword = inspect.Parameter.KEYWORD_ONLY
-    parameters = list(inspect.signature(command, eval_str=True).parameters.values())
+    parameters = list(inspect.signature(command).parameters.values())
     parameters.append(inspect.Parameter("context", keyword, annotation=typer.Context))
     if takes_config:
         option = inspect.Parameter("config", keyword, annotation=ConfigOption, default=None)

@@ -1,7 +1,5 @@
 """Writes the log of `serve` to stderr, as text or as JSON lines."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

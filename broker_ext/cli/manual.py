@@ -1,7 +1,5 @@
 """The command `docs`, which prints the pages of the manual and their example files."""
 
-from __future__ import annotations
-
 import re
 import sys
 import textwrap

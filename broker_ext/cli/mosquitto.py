@@ -1,7 +1,5 @@
 """Declares the command `import-mosquitto`. ``mosquitto_import`` has the implementation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """The options that several commands share, and the parsers of their values."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Callable
@@ -108,8 +106,8 @@ def at_store[**P](command: Callable[Concatenate[StoreOptions, P], None]) -> Call
         given: dict[str, Any] = {name: kwargs.pop(name) for name in shared}
         command(_store(**given), *args, **kwargs)
 
-    shared = inspect.signature(_store, eval_str=True).parameters
-    own = list(inspect.signature(command, eval_str=True).parameters.values())[1:]
+    shared = inspect.signature(_store).parameters
+    own = list(inspect.signature(command).parameters.values())[1:]
     parameters = [*own, *shared.values()]
     run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     run.__annotations__ = {one.name: one.annotation for one in parameters}

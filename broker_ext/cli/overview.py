@@ -3,8 +3,6 @@
 Each command queries the running broker through its control socket, and prints the result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

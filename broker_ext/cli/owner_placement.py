@@ -5,8 +5,6 @@ state of its shards, and takes over a shard from a busier host when
 ``broker_ext.shards.hosting.owner_placement`` says so.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

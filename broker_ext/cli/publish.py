@@ -1,7 +1,5 @@
 """The command `publish`, which publishes a message through the control socket."""
 
-from __future__ import annotations
-
 import base64
 import math
 import os

@@ -1,7 +1,5 @@
 """Declares the command `serve`."""
 
-from __future__ import annotations
-
 import gc
 from pathlib import Path
 from typing import Annotated, Literal

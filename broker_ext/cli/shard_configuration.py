@@ -1,7 +1,5 @@
 """Derives the configuration of one shard from the configuration of `serve --shards`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

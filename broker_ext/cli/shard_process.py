@@ -9,8 +9,6 @@ that no secret appears in a file or on a command line. The shard answers with li
 - An empty line, as a heartbeat of the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pickle

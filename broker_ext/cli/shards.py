@@ -1,7 +1,5 @@
 """The command `shards`: the state of each shard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Final
 

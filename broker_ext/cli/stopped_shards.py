@@ -3,8 +3,6 @@
 The command opens every shard's store, and merges the results in the same way as the supervisor.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ Opening a store upgrades it, and the release that wrote the store then refuses i
 command only reads, the command reads a temporary copy of each store that has an older format.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -6,8 +6,6 @@ the first column gets a line of its own, as in `df`. Columns that still do not f
 indented line, each with its heading.
 """
 
-from __future__ import annotations
-
 import shutil
 import textwrap
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`top`: the history, the traffic and the backlogs, live in a terminal."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress

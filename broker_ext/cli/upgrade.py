@@ -1,7 +1,5 @@
 """`upgrade` and `new-generation`: steps that the broker usually takes by itself at start."""
 
-from __future__ import annotations
-
 import typer
 
 from broker_ext.cli.options import StoreOptions, at_store

@@ -3,8 +3,6 @@
 The package ``aiomqtt`` is not a dependency of the broker: install it separately.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import aiomqtt

@@ -1,7 +1,5 @@
 """The clock functions of the client library, which must not import the store's clock."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

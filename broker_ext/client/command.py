@@ -1,7 +1,5 @@
 """The delivery state and status of a command that a ``Commander`` sends."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 

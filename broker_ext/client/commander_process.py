@@ -8,8 +8,6 @@ process does not yield, and would keep the connection without serving it. So a f
 greenlet of a commander that the parent has only created. The first use starts the greenlet again.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

@@ -6,8 +6,6 @@ processes keep trying to take that lock. Processes communicate only through the 
 thread polls, so there is no wake-up that a crash could lose.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Warnings about a setup in which commands would wait in vain for receipts or replies."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from paho.mqtt.client import topic_matches_sub

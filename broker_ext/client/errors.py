@@ -8,8 +8,6 @@ JournalError                the file of a backend's commands cannot be used
 CommandConflict             the id of a new command belongs to a different command
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 

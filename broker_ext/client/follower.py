@@ -4,8 +4,6 @@ The network runs only while the caller waits for a message. So nothing piles up 
 caller; if the keep alive runs out meanwhile, the follower reconnects and resumes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import threading

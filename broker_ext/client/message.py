@@ -1,7 +1,5 @@
 """What a follower yields."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The User Properties in which the broker reports on a resume."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

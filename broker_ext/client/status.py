@@ -1,7 +1,5 @@
 """What a CONNACK says about a device's persistent session."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

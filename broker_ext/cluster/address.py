@@ -1,7 +1,5 @@
 """Where a node listens for other nodes, and what it announces to them."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

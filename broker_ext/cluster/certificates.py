@@ -1,7 +1,5 @@
 """X.509 certificates with P-256 keys, for `cluster-init` and for the links between nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from ipaddress import ip_address

@@ -3,8 +3,6 @@
 A *tunnel* is one connection that carries the bytes of all clients that have connected to a standby.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The interfaces through which a node uses its broker. ``broker_ext.plugin`` provides them."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -6,8 +6,6 @@ force. An inherited value ends when the node that configured it announces anothe
 operator asks for the new owner's limits.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping

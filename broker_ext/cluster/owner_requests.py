@@ -5,8 +5,6 @@ each a big-endian u32 length, followed by that many bytes. ``broker_ext.admin.fo
 the content.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

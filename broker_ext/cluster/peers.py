@@ -8,8 +8,6 @@ process can connect if and only if it has access to the cluster's subjects in NA
     owner    u8 VERSION, if it accepts
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import logging

@@ -4,8 +4,6 @@ The owner sends an empty line each second while it prepares the snapshot, then a
 line of JSON, then the file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

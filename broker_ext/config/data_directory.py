@@ -1,7 +1,5 @@
 """The default data directory, which the commands and ``DurableBroker`` share."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

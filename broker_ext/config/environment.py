@@ -3,8 +3,6 @@
 References are replaced after the file is parsed, so a variable cannot add an option.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

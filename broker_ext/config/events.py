@@ -1,7 +1,5 @@
 """Validates the option ``receipts``. ``broker_ext.events`` publishes the receipts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from broker_ext.wire import is_reserved, valid_filter

@@ -1,7 +1,5 @@
 """The ``filters`` section of the options. ``broker_ext.routing.rules`` applies its rules."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tells the user in which section of the YAML a misplaced option belongs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import fields
 from typing import Final

@@ -1,7 +1,5 @@
 """The ``rate_limit`` section of the options."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The options under ``shards``."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Final
 

@@ -3,8 +3,6 @@
 Byte order marks, CRLF and spaces around a line are ignored, and comments may have any encoding.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import defaultdict

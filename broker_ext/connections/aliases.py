@@ -4,8 +4,6 @@ Each direction has its own numbers. Everywhere else a message has its topic, so 
 stored.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -10,8 +10,6 @@ re-authentication. Of amqtt's plugins, only ban lists and topic plugins are aske
 client. The broker answers an unknown method with 0x8C.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -7,8 +7,6 @@ therefore waits briefly while the queue of one of its subscribers is full.
 The time limit belongs to the subscriber, so a slow subscriber cannot delay each message anew.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_ext.routing.audience import Receiver

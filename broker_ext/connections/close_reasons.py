@@ -1,7 +1,5 @@
 """The close reasons that the connection layer uses. Sessions and the admin API define others."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_ext.sessions.peer import DISCONNECTED, CloseKind, CloseReason

@@ -14,8 +14,6 @@ The request has a second effect. A gateway with a new or restored store needs th
 that it has published itself, which No Local would hide. So its subscriptions get those messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -7,8 +7,6 @@ either whole packets that fit into one small record together, or a single longer
 Each piece becomes one WebSocket message. TLS cuts a longer piece further (``listeners.tls``).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import Final, Protocol, TypeGuard
 

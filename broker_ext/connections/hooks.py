@@ -1,7 +1,5 @@
 """The interface through which a connection calls amqtt's plugins (see ``plugin.hooks``)."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from broker_ext.connections.authentication import Exchange

@@ -7,8 +7,6 @@ answer overtook the commit, a crash would leave old values on this broker for ev
 The answer requests no commit: the messages already have a deadline (``Wait.UNAWAITED``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final

@@ -1,7 +1,5 @@
 """Tells a backend in its CONNACK which receipts to expect, so that it can detect a wrong setup."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_ext.connections.hooks import ClientAcl

@@ -11,8 +11,6 @@ The alternatives are worse:
 - Slow start, which begins every connection with a small window, has failed in a trial too.
 """
 
-from __future__ import annotations
-
 import logging
 from math import inf
 from typing import TYPE_CHECKING, Final

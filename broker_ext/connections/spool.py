@@ -11,8 +11,6 @@ waits only if neither place has room. Room is always taken for a whole packet, s
 deadlock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sized

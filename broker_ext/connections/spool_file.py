@@ -7,8 +7,6 @@ The package ``cryptography`` takes 6 MB of memory, and most brokers never need a
 the first write imports the package, outside the event loop.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import tempfile

@@ -18,8 +18,6 @@ on a fixed timer, and accepts only a PINGRESP. So the PINGRESP is left out while
 flow, unless the client has shown that it behaves differently from Paho for Java.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from math import inf

@@ -5,8 +5,6 @@ timer. It only remembers the current ``Tick``, which gets its timestamp when the
 a Keep Alive expires up to two ticks late, and never early.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from heapq import heappop, heappush

@@ -8,8 +8,6 @@ A disconnected client also counts here while its last packets are handled. Such 
 socket, so nothing else limits their number.
 """
 
-from __future__ import annotations
-
 from typing import Final, Protocol
 
 BYTES_MAX: Final = 64 << 20

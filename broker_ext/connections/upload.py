@@ -9,8 +9,6 @@ in the *inbox*, the connection's queue of unhandled packets. The connection keep
 are answered while the file waits to be loaded.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -6,8 +6,6 @@ is dropped only if the new message is accepted, so the subscriber gets one of th
 queue then gives way at ``max_total_queued_bytes``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

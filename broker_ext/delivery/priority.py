@@ -5,8 +5,6 @@ within a topic across QoS levels, so that each topic ends with its newest value.
 keep their order in any case, because one position describes how far the session has come.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from broker_ext.delivery.ledger import PAST, InFlightMessage

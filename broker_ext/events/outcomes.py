@@ -8,8 +8,6 @@ A message that is deleted while queued on disk has no delivery. The store report
 (``events.reports``).
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -12,8 +12,6 @@ subscribers believe to be open. After the gap, subscribers get ``disconnected`` 
 that have closed, and ``connected`` for new connections that are still open.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Final

@@ -8,8 +8,6 @@ events were written to a nearly full disk, or are waiting for a stalled store. S
 *gap*. One ``gap`` event announces its start, and another its end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

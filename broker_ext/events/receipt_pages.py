@@ -5,8 +5,6 @@ commit. So the receipts are published in pages. Each page is committed together 
 through the report, so a crash neither loses nor repeats a receipt.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -6,8 +6,6 @@ If the last clean member of a group leaves just before the broker crashes, the g
 memory may get no receipt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import filterfalse
 from typing import Final

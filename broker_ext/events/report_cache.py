@@ -4,8 +4,6 @@ Reports are published one after another. While many devices catch up, each read 
 for a scan of the history. Without the cache, receipts would fall behind by one scan per report.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from storage.api.reports import REPORTS, MessagesDeleted, SessionDeleted

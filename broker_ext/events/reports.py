@@ -11,8 +11,6 @@ Unpublished receipts occupy disk space. They are abandoned, and replaced by a ``
 the history has to shrink, when the disk is full, or when more than DUE_MAX reports are waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -1,7 +1,5 @@
 """Sets up a broker's events and receipts, according to the options ``events`` and ``receipts``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, Protocol
 

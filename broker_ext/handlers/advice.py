@@ -1,7 +1,5 @@
 """Words the commands that end a report of a handler's dead letters."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final

@@ -6,8 +6,6 @@ of reading a clock, because a suspended machine or a stopped process is no handl
 same reason, the thread misses a C function that keeps the GIL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

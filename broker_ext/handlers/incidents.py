@@ -5,8 +5,6 @@ messages. But a bad release may have run for a weekend, and through many restart
 a report, the older dead letters are read once too, and are grouped into *incidents*.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ A failed probe proves little after a timeout, because the service may still be w
 So if a list has failed slowly, or for a minute, the probe is repeated until it succeeds.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 TIMEOUT_S_MIN: Final = 0.5

@@ -9,8 +9,6 @@ The notice stays on the session's record meanwhile, so the next start repeats th
     ends the process             as in ``handlers.crashes``            continue
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

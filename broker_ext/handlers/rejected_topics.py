@@ -6,8 +6,6 @@ them from scattered bad payloads, and successes are not stored. So a restart beg
 A ``reject()`` without a reason or an exception does not count, because programs filter that way.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ turns with new messages, a retry that fails slowly would hold the backlog back. 
 the time that retries spend. A failure earns nothing, so an outage uses up no further attempts.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -10,8 +10,6 @@ replay has repaired it, and one of these applies:
 As for every loss, QoS 0 messages do not count. The handler need not be running.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from broker_ext.handlers.dead_letters import has_exception

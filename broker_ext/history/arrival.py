@@ -5,8 +5,6 @@ for that time, so ``Entry`` does not carry it. Only consumers that report the ti
 ``DatedEntry``.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from storage.api import Entry

@@ -5,8 +5,6 @@ message (P18). A broadcast reaches thousands of sessions, and most have nothing 
 sessions share one store operation, which is cheaper than a step of ``AdvanceMany`` for each.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from broker_ext.history.record import Record

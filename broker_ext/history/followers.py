@@ -6,8 +6,6 @@ records themselves. At start, these helpers find such records and bring them in 
 configuration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

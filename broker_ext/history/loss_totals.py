@@ -6,8 +6,6 @@ drops are added up, and their total is stored at intervals that double, up to PE
 therefore loses a part of the number, but not the loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Creates and finds the records in which bridges have parked messages (``bridges.parking``)."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from typing import Final, Literal

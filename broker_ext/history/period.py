@@ -9,8 +9,6 @@ So only a surviving message proves a time. The history is complete after the tim
 message that follows the newest missing message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from broker_ext.history.arrival import arrived_ms

@@ -9,8 +9,6 @@ deletion, the program would never get to its messages. So the report of a gap st
 messages that are queued at that time, and the record remembers their last offset.
 """
 
-from __future__ import annotations
-
 from broker_ext.history.program_gaps import DEAD_LETTER_LIMITS
 from broker_ext.history.record import Record
 from storage.api import Consumer, Notice, Notify, Pending

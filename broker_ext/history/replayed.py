@@ -1,7 +1,5 @@
 """The ranges of the history that replays have passed to a handler. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

@@ -10,8 +10,6 @@ A transient session does not read the history. A ``RetainedPlaceholder`` in its 
 later messages until the retained messages are queued.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -9,8 +9,6 @@ A rule that is added to ``filters`` also stops the delivery of outdated messages
 earlier. The rule does not delete those messages from disk, and they still count as backlog.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 
 from broker_ext.metrics.counters import DropReason

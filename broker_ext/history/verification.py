@@ -5,8 +5,6 @@ caught up. But a program may await the future while no other task iterates. The 
 through the history itself, and keeps none of the messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import Context

@@ -4,8 +4,6 @@ Python runs ``main.py`` as ``__main__``. If a module says ``from main import bro
 the file again as ``main``, and that module adds its handlers to a broker that is never started.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

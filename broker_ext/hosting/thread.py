@@ -5,8 +5,6 @@ So when the main thread returns, a last thread waits for the program's other thr
 the brokers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import Future, InvalidStateError

@@ -1,7 +1,5 @@
 """Tells the rejects of a bad release from a trickle of bad payloads."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

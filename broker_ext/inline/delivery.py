@@ -4,8 +4,6 @@ The program never sees a delivery. Each call gets a new ``InlineMessage`` instea
 the program assigns to a message changes what the broker does.
 """
 
-from __future__ import annotations
-
 from typing import Final, Protocol
 
 import msgspec

@@ -10,8 +10,6 @@ A stored header may also be a JSON number, the time of arrival. With either head
 the first space.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import msgspec

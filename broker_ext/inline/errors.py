@@ -1,7 +1,5 @@
 """How an inline subscription reports a 409 or 410."""
 
-from __future__ import annotations
-
 from storage.api.errors import ResumeRefused
 
 

@@ -8,8 +8,6 @@ So kept messages can overtake older QoS 1 and 2 messages, and a second stop duri
 reorder QoS 0 messages. Nothing is kept while the store cannot write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Final

@@ -5,8 +5,6 @@ for them. They are dated before all retries, which must not hold the session bac
 messages end at the first claim that returns another message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from storage.api.outbox import Claimed, Message, WaitingCounts

@@ -9,8 +9,6 @@ subscription, so a redelivery finds the same original. A copy keeps its own id i
 deleted, or is further back than ``Store.newest`` searches.
 """
 
-from __future__ import annotations
-
 from broker_ext.sessions.session import Session
 from storage.api import RETAINED, Entry
 from storage.api.errors import EntryDamaged, EntryGone

@@ -1,7 +1,5 @@
 """A message that a program publishes, and the options of such a message."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TypedDict
 

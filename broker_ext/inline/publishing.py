@@ -3,8 +3,6 @@
 Like a PUBACK, the result follows the commit (P1). The ACL of each subscriber applies as usual.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

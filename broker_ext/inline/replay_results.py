@@ -4,8 +4,6 @@ Scattered bad payloads are rejected in every replay. But a failure, a burst of e
 of errors suggests that the bad release is still running.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from typing import Final, NamedTuple
 

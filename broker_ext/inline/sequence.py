@@ -6,8 +6,6 @@ Neither of the two decreases along the history, so the number is their weighted 
 both, so a redelivery has its place among the messages that were handled before a crash.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 PER_MS: Final = 1 << 21

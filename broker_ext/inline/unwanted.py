@@ -9,8 +9,6 @@ replaces the oldest. If no replay is possible, such a queue also takes the unwan
 Otherwise a mistyped filter would lose every new reading, only to keep old bad payloads.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_ext.config.settings import Settings

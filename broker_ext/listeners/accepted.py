@@ -1,7 +1,5 @@
 """Turns an accepted socket into a transport of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -4,8 +4,6 @@ websockets returns whole frames only. But the budget for uploads and a bridge's 
 header of a large MQTT packet as soon as that header arrives.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 _END_OF_HTTP: Final = b"\r\n\r\n"

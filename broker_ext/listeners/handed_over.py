@@ -8,8 +8,6 @@ closes only its own direction, and waits for the other end. So a fully closed pa
 relaying process has died, not the client.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Callable, Coroutine

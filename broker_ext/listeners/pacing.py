@@ -6,8 +6,6 @@ The newest client goes first. In order of arrival, a queue that is longer than t
 would spend all handshakes on clients that gave up, and their retries would keep it that long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Final

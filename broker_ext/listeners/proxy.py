@@ -9,8 +9,6 @@ Source: HAProxy's doc/proxy-protocol.txt. Version 1 is a line of text. Version 2
 The value of the type SSL is: flags 1 | result of the verification 4 | more such fields.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -3,8 +3,6 @@
 Counters are updated as the work is done, so reading them never needs a scan.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Formats durations and other amounts, for events, logs and commands."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

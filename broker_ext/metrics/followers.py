@@ -4,8 +4,6 @@ A follower is a client that reads the history from a position that the client st
 broker therefore knows only what it has sent to the follower since the broker started.
 """
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict
 from typing import Final, NamedTuple

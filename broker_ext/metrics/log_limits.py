@@ -5,8 +5,6 @@ id or topic cannot begin a line of its own. The filter also limits each logging 
 LINES_MAX lines a minute. Debug lines and the lines of amqtt's plugins have no limit.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager

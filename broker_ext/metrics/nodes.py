@@ -1,7 +1,5 @@
 """The cluster's interface for the admin API, and the events that changes of nodes cause."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, Literal, NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """The kinds of problems that a client can have, and the records that describe a problem."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Each kind has its own table of up to CLIENTS_MAX clients, which evicts the least
 Unauthenticated connections can cause only refusals and timeouts, so they evict no other problems.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What `problems` and the dashboard say about each problem: what is wrong, and the remedy."""
 
-from __future__ import annotations
-
 from broker_ext.config.rate_limit import PublishRate
 from broker_ext.metrics.problem_kinds import (
     JOIN,

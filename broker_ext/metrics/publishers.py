@@ -5,8 +5,6 @@ When that table is full, and when the period ends, only the heaviest publishers 
 may be too low, but is never too high, and only the smaller publishers are forgotten.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

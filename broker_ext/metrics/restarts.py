@@ -5,8 +5,6 @@ finds the file follows a crash or a kill. The file is never synced, and costs no
 before the machine's boot does not count, because many gateways are simply switched off.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Sequence

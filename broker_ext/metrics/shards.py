@@ -3,8 +3,6 @@
 Each shard knows the states of the other shards from their heartbeats, which come twice a second.
 """
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple, Protocol
 
 

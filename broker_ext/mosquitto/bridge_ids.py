@@ -4,8 +4,6 @@ By default, both ids contain the host name of Mosquitto's machine. The import ma
 host name than a container or an old machine had, so the name is looked up in the database.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass

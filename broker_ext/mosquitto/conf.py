@@ -1,7 +1,5 @@
 """Reads mosquitto.conf: a directive and its value on each line."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field

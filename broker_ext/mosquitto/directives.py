@@ -1,7 +1,5 @@
 """The directives of Mosquitto 1.6 to 2.1: what each applies to, or why it does not carry over."""
 
-from __future__ import annotations
-
 from typing import Final
 
 

@@ -5,8 +5,6 @@ matches decides. Groups, roles and rules are each in the order of their priority
 flattens all that into one list of rules for each user.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple

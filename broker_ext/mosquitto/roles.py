@@ -9,8 +9,6 @@ agree. Where a restriction cannot be expressed, the file allows more, and the ca
 ``AclLoss``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import product
 from typing import Final, NamedTuple

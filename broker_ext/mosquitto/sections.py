@@ -1,7 +1,5 @@
 """Groups the directives of mosquitto.conf by scope: broker, listener, plugin or bridge."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The result of translating mosquitto.conf: the new configuration, and the differences."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Maps the paths in a container to those of its host, by the volumes of `docker run`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Writes the imported sessions and messages to a new store, which appears atomically."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

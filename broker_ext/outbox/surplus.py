@@ -1,7 +1,5 @@
 """Finds the dead letters that the limits will delete next, so that a loss is reported first."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple

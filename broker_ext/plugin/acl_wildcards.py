@@ -5,8 +5,6 @@ roots, a wildcard grants what it grants in amqtt, where ``#`` lets a user read `
 correction is made on the plugin itself, so that it also applies to a subclass.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from amqtt.plugins.topic_checking import TopicAccessControlListPlugin

@@ -1,7 +1,5 @@
 """amqtt's other plugins: asks them for permission, and fires events for them."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """The login function of an attached program, as an authentication plugin of the broker."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 
 from amqtt.contexts import BaseContext

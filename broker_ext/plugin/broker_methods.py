@@ -13,8 +13,6 @@ Only that test needs the table KEPT, which is therefore in ``test_broker_methods
 An override of a TEARDOWN method causes only a warning.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar

@@ -9,8 +9,6 @@ An offline session stays shown only if amqtt would keep it, that is, if it is th
 of a named user. Other sessions are removed within a second. No operation scans all clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -4,8 +4,6 @@ These files apply to all listeners. If the broker also has DurableSessionPlugin,
 reloaded together with the files of the ``access`` options.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from amqtt.contexts import Action, BaseContext

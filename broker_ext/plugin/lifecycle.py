@@ -8,8 +8,6 @@ An owner becomes a standby only by restarting, so that no outdated state survive
 `amqtt -c` replace their process. An embedded broker is shut down and started again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

@@ -4,8 +4,6 @@ Properties are left out. Subscription Options are reduced to the QoS. A reason c
 becomes a return code. AUTH is left out. A PUBLISH with a topic alias gets its topic back.
 """
 
-from __future__ import annotations
-
 from broker_ext.wire import (
     Auth,
     Connack,

@@ -5,8 +5,6 @@ amqtt ignores plugin errors during its start, and does not say which plugin opti
 closes those gaps. Signals, memory tuning and restarts apply only under `serve` and `amqtt -c`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -3,8 +3,6 @@
 ``Logins`` applies the result to each client, and ``plugin.refusals`` judges it before a start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum

@@ -5,8 +5,6 @@ one sentence that ends with its cure. A mistake that only locks clients out is a
 ``config.review`` has already refused the options that are empty.
 """
 
-from __future__ import annotations
-
 import inspect
 import ssl
 from collections.abc import Collection, Iterator, Mapping

@@ -8,8 +8,6 @@ Queued messages stay in the plugin's database until their client connects, becau
 cannot take a message for just one offline session.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

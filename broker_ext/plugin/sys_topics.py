@@ -5,8 +5,6 @@ as the message itself. So these events are muted. The broker counts instead, and
 metrics before each broadcast.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any, Final
 

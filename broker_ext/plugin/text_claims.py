@@ -5,8 +5,6 @@ the ``#`` allows every topic. The correction is made on the plugin itself, so th
 when a subclass or the host program calls the check.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final

@@ -6,8 +6,6 @@ Input is passed on in parts of at most READ_BYTES, so that the decoder can refus
 packet early.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -3,8 +3,6 @@
 At the limits of the history, parked messages give way first too (``history_limit``).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_ext.history.losses import Losses

@@ -7,8 +7,6 @@ matches. Such a backlog is *parked*: nothing delivers it, unless the edit is und
 The store alone tells which backlogs are parked, so commands can also do this without a broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container, Sequence
 from contextlib import suppress

@@ -11,8 +11,6 @@ reader. After READER_TIMEOUT_S, receipts therefore stop waiting for a full reade
 another reader is online. The ordinary limits then apply to the full reader.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

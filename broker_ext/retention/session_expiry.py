@@ -1,7 +1,5 @@
 """Applies a changed ``session_expiry_interval`` to stored sessions (``storage.api.expiry``)."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -4,8 +4,6 @@ Counting every backlog would be too slow. So only the store's top candidates by 
 are counted, and the result is cached.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final, NamedTuple

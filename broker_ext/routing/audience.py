@@ -5,8 +5,6 @@ overlapping filters must get a message only once, so ``Audience`` merges the sub
 matching filters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Protocol

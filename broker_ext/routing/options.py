@@ -3,8 +3,6 @@
 All subscriptions without options share the object ``PLAIN``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import reduce
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ would also read the messages that were assigned to others. So the shard stores a
 of that group, and the group follows the prefix. Stored groups depend on these names.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Final
 

@@ -16,8 +16,6 @@ The router shows each topic here when it first looks up the topic, so a message 
 A bridge shows its inbound messages only while one of these edits is open.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress

@@ -7,8 +7,6 @@ removes the topic's previous message, or subscribers would mistake an outdated v
 An expired message is no longer sent, and is deleted within a second [MQTT5-3.3.2-5].
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping

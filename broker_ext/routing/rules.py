@@ -7,8 +7,6 @@ A rule applies to topics, regardless of the subscribers' filters. If several rul
 the shortest ``expire_after`` applies, and ``keep: latest`` applies if any rule has it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ With shards, a published message is not routed immediately. The message is appen
 log, and each shard routes the message when reading that log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
 from typing import Protocol
 

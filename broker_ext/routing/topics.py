@@ -1,7 +1,5 @@
 """Helpers for topics: a search by filter, a cache per topic, and parsing of ``$share`` names."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice

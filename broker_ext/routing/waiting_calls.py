@@ -5,8 +5,6 @@ A network client notices that its connection closes. A call inside the process h
 and would wait for ever.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 

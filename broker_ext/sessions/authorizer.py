@@ -14,8 +14,6 @@ messages. So the authorizer next checks the subscriptions that the message match
   ``denial_grace``. An outage of the whole server does not count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

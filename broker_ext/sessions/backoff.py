@@ -3,8 +3,6 @@
 Paused subscriptions, undecided PUBLISH packets and undecided wills all follow these rules.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from storage.system.backoff import Backoff

@@ -9,8 +9,6 @@ acknowledged in PERIOD_S, minus one window. If the client slows down, the unsent
 to the backlog.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """What the parts of a session share: who the client is, its connection, and the session's state."""
 
-from __future__ import annotations
-
 import logging
 from enum import Enum
 from typing import TYPE_CHECKING, Final, NamedTuple

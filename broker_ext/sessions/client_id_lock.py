@@ -7,8 +7,6 @@ A fleet sends a thousand CONNECTs per second, and hardly any has to wait. To kee
 the lock is a class instead of a generator, and all deadlines share one timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

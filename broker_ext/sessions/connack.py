@@ -16,8 +16,6 @@ A client must discard its unacknowledged publishes at each Session Present 0 [MQ
 reset is repeated with Session Present 1 where that hides nothing (``is_present``).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_ext.delivery.window import Window

@@ -9,8 +9,6 @@ fingerprint is a keyed hash, and the key is a state, which is encrypted. A finge
 a tag of its key, because a repair or a crash may lose the key.
 """
 
-from __future__ import annotations
-
 import os
 from hashlib import blake2s
 from typing import Final

@@ -9,8 +9,6 @@ commit would overtake the delivery, and a battery device would miss its commands
 Neither wait depends on an acknowledgement of the client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

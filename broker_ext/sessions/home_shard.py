@@ -3,8 +3,6 @@
 That package is in a higher layer, so sessions cannot import it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Iterable
 from typing import TYPE_CHECKING, Protocol
 

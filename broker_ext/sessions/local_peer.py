@@ -1,7 +1,5 @@
 """What the sessions that the broker opens itself have in common."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_ext.sessions.backoff import Downtime

@@ -4,8 +4,6 @@ A ``Peer`` is a network connection, a bridge or an inline subscription, so all t
 session code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol

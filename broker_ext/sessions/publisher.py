@@ -5,8 +5,6 @@ the session keeps each packet id until its PUBREL, and a persistent session stor
 same commit as the message (P5).
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from broker_ext.sessions.client import Client

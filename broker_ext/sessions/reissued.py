@@ -9,8 +9,6 @@ If the session is gone, or no longer subscribes to the topic, the message become
 again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -8,8 +8,6 @@ on the topic. Only a newcomer can be an earlier connection's program. A newcomer
 cancels one recovered will, and becomes the *successor* of that connection.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field

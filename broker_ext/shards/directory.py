@@ -10,8 +10,6 @@ the broker, and a *label* identifies each shard's directory.
 All checks run before the first write, so a refused directory is left unchanged.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

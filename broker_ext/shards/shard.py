@@ -5,8 +5,6 @@ router and the sessions therefore call ``Shard``, which creates and connects the
 and read the shared log.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -35,8 +35,6 @@ These failures never pause the sink's stored messages. Before you change a rule,
 of ``tests/broker_ext/sinks/mixed_traffic.py``.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import islice
 from typing import Final

@@ -1,7 +1,5 @@
 """The record of a sink: the write that moves its cursor also enqueues the messages it passed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

@@ -13,8 +13,6 @@ retries may be sent, claims alternate between those that were set aside and the 
 Nothing is stored. After a restart, the first slow failures set the retries aside again.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from storage.api.outbox import Claimed, Message

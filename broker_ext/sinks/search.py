@@ -24,8 +24,6 @@ A bad message fails every time, so a successful retry shows that the endpoint it
 The sink then waits out its pauses without searching.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final
 

@@ -5,8 +5,6 @@ also has locks of an open file description, which outlast that. The store has it
 (``storage.system.lasting_locks``), because it and the client library do not import each other.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

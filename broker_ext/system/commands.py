@@ -1,7 +1,5 @@
 """The commands that reports and log lines print for an operator to copy."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from typing import Final

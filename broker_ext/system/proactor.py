@@ -7,8 +7,6 @@ The Proactor loop's transport differs in three ways that would break a connectio
 - An exception in ``data_received`` leaves the connection open.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 

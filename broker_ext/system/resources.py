@@ -1,7 +1,5 @@
 """The cores and memory that this process may use. A container often has less than its host."""
 
-from __future__ import annotations
-
 import math
 import os
 from pathlib import Path, PurePosixPath

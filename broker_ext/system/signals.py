@@ -1,7 +1,5 @@
 """Sets up the event loop and signal handlers of a standalone broker, on POSIX and Windows."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

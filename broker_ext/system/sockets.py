@@ -3,8 +3,6 @@
 For example, the Proactor loop of Windows has no ``add_reader``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

@@ -1,7 +1,5 @@
 """Notifies systemd of a service's state, as sd_notify(3) describes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

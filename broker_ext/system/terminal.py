@@ -1,7 +1,5 @@
 """Reads single key presses, and sets the encoding of standard streams, on POSIX and Windows."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The pytest plugin. It is loaded only by projects that list it in ``pytest_plugins``."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The shard that owns a client id. Stored sessions depend on this function, so it never changes."""
 
-from __future__ import annotations
-
 from typing import Final
 from zlib import crc32
 

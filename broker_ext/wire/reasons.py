@@ -4,8 +4,6 @@ The manual's page ``mqtt`` says when the broker sends each code. MQTT 3.1.1 has 
 codes of CONNACK, and 0x80 in SUBACK. For any other error, its connection is closed.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final, NamedTuple
 

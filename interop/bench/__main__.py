@@ -1,7 +1,5 @@
 """The command line of ``python -m interop.bench``. The package's docstring lists the benchmarks."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

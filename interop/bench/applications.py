@@ -8,8 +8,6 @@ All devices report at once, and report again when the application has handled ev
 A handler answers with ``message.publish``, unless its row names ``broker.publish``.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Sequence

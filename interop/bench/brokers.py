@@ -1,7 +1,5 @@
 """Starts each broker of the comparison, and measures the CPU time, memory and disk that it uses."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """Minimal blocking MQTT clients, which read and write in bulk to use less CPU than the broker."""
 
-from __future__ import annotations
-
 import select
 import socket
 import ssl

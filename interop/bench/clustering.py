@@ -4,8 +4,6 @@
 All processes are of one group, so that killing it ends them all.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

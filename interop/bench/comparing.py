@@ -1,7 +1,5 @@
 """``python -m interop.bench brokers``: runs the scenarios on each broker, and makes the tables."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Measures the disk's sync time, which limits the speed of every durable broker."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import tempfile

@@ -4,8 +4,6 @@ Messages are appended in full blocks, as under load. A session belongs to the fi
 connects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

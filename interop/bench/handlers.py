@@ -7,8 +7,6 @@ embedded broker, whose code only counts the messages. The figures are the CPU ti
 bytes of that process, from the first message to the last commit.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

@@ -1,7 +1,5 @@
 """The receiver of `hooking`: answers each POST with 204, in a process of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Final

@@ -5,8 +5,6 @@ first publish to the commit that settles the last message. Messages go directly 
 MQTT is not measured.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

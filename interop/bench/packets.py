@@ -3,8 +3,6 @@
 The payload begins with a sequence number and the publisher's time in microseconds.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final, NamedTuple
 

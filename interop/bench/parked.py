@@ -5,8 +5,6 @@ corrected pattern, and is killed after each of the first two starts. At the last
 reachable. Each start shows the time until the gateway answers a CONNECT, and the CPU time.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

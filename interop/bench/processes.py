@@ -1,7 +1,5 @@
 """Runs a benchmark client in its own process, so that clients do not compete for the GIL."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing as mp
 import os

@@ -5,8 +5,6 @@ The broker has that page's configuration and certificate, and the manual's backe
 The devices either stay connected, or wake for each reading. Needs Linux and openssl.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import resource

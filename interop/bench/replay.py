@@ -5,8 +5,6 @@ pipelining publisher. A new process of that program then replays them, so that t
 reuse memory of the live run. Meanwhile the publisher sends 100 new messages a second.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

@@ -5,8 +5,6 @@ name, for the tables of ``comparing.py``. ``lost`` counts acknowledged messages 
 and ``again`` counts duplicates.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import time

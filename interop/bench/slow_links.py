@@ -4,8 +4,6 @@ Each device has its own link, which limits the result. So all brokers and device
 time. Needs Linux, root and `ip`.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from concurrent.futures import ThreadPoolExecutor

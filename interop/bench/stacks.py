@@ -3,8 +3,6 @@
 Each program's arguments are the broker's port, an argument of its benchmark and the data directory.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -4,8 +4,6 @@ Each session has its own filter and topic, which is the worst case. The data dir
 once per store, and the broker is then repeatedly started and killed.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ Each row starts a new broker, and shows how far its peak resident memory has ris
 includes shortening the full queues. ``stuck_cost`` measures what other clients notice.
 """
 
-from __future__ import annotations
-
 import argparse
 
 from broker_ext.wire import Publish, encode

@@ -10,8 +10,6 @@ can only make it too long. Pauses are measured while large messages displace the
 while all stuck subscribers leave at once. With receipts, an offline backend collects them.
 """
 
-from __future__ import annotations
-
 import argparse
 import threading
 import time

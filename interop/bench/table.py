@@ -1,7 +1,5 @@
 """Formats benchmark results as aligned Markdown tables."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Sequence
 

@@ -4,8 +4,6 @@ The speed of a shared machine can halve within a minute. So a ratio is taken wit
 where that change mostly cancels out, and the table has the median and the quartiles of the ratios.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Sequence
 

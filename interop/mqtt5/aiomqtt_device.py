@@ -1,7 +1,5 @@
 """The ``LibraryClient`` for aiomqtt, an asyncio wrapper around paho."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

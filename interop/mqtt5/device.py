@@ -4,8 +4,6 @@ A device keeps its client id. Each ``up`` creates a new client object, as after 
 the broker remembers the session.
 """
 
-from __future__ import annotations
-
 import abc
 import asyncio
 import threading

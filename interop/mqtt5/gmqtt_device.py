@@ -1,7 +1,5 @@
 """The ``LibraryClient`` for gmqtt, an asyncio library that does not use paho."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any

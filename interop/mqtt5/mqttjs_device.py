@@ -1,7 +1,5 @@
 """The ``LibraryClient`` for MQTT.js. One Node.js process runs all devices."""
 
-from __future__ import annotations
-
 import json
 import queue
 import shutil

@@ -1,7 +1,5 @@
 """The ``LibraryClient`` for Eclipse paho-mqtt."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from typing import Any

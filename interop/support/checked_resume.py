@@ -1,7 +1,5 @@
 """A broker process with a history, and the example programs that resume from it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A connected paho client for the tests of the examples and of Mosquitto."""
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A broker with receipts, and common steps of the tests of ``Commander``."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A fleet of paho devices that take commands, driven by one thread."""
 
-from __future__ import annotations
-
 import select
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """Runs Mosquitto and its clients with the manual's recipes."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Runs Mosquitto, imports its files, and serves the result."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """Debian's PostgreSQL server, in a directory and on a Unix socket of its own."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

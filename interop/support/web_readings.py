@@ -1,7 +1,5 @@
 """Runs `examples/web_readings.py` under uvicorn, as its docstring says."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Iterator
 from dataclasses import MISSING, Field, fields
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 from broker_ext.config.access import COMMON_OPTIONS, LISTENER_OPTIONS, JwtOptions, ListenerAccess
 from broker_ext.config.bridges import BridgeOptions, BridgeTopic
@@ -20,6 +20,7 @@ from broker_ext.config.rate_limit import PublishRate
 from broker_ext.config.settings import AdminSettings, Settings
 from broker_ext.config.shards import ShardSettings
 from broker_ext.config.sinks import BridgeSettings, SinkSettings, TlsSettings, WebhookSettings
+from broker_ext.config.validation import Unit, ValueFormat
 
 PAGE = Path(__file__).resolve().parents[2] / "broker_ext" / "docs" / "options.md"
 
@@ -125,8 +126,8 @@ SECTIONS = (
 )
 
 _UNITS = {
-    "Bytes": (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)),
-    "Seconds": (("d", 86_400), ("h", 3600), ("m", 60)),
+    Unit.BYTES: (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)),
+    Unit.SECONDS: (("d", 86_400), ("h", 3600), ("m", 60)),
 }
 
 
@@ -219,11 +220,18 @@ def _as_yaml(option: Field[Any], value: Any) -> str:
         return str(value).lower()
     if isinstance(value, str):
         return f'"{value}"' if value.isdigit() else value
-    kind = next((kind for kind in _UNITS if value and kind in str(option.type)), "")
-    for unit, factor in _UNITS.get(kind, ()):
+    unit = _unit_of(option.type) if value else None
+    for suffix, factor in _UNITS.get(unit, ()):
         if value % factor == 0:
-            return f"{value / factor:g}{unit}"
-    return f"{value:g}s" if kind == "Seconds" else f"{value:.12g}"
+            return f"{value / factor:g}{suffix}"
+    return f"{value:g}s" if unit is Unit.SECONDS else f"{value:.12g}"
+
+
+def _unit_of(kind: object) -> Unit | None:
+    """Return the unit that a type, or a type within it, declares."""
+    if isinstance(kind, ValueFormat):
+        return kind.unit
+    return next(filter(None, map(_unit_of, get_args(kind))), None)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,6 @@
 """``Entry``, the type of every stored message: in the history, retained, in a will or in the
 outbox."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 RETAINED: Final = 0x04

@@ -29,8 +29,6 @@ StoreError
 Callers match the class or ``code``, never the text. No field has a payload, password or key.
 """
 
-from __future__ import annotations
-
 import errno
 from dataclasses import dataclass
 from typing import ClassVar, Final

@@ -5,8 +5,6 @@ reset.
 when the client returns, or when there are too many.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Final
 

@@ -10,8 +10,6 @@ A longer interval counts from the same time as before. A shorter interval counts
 so the change itself deletes no session. But a shorter interval never postpones an expiry.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

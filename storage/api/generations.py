@@ -5,8 +5,6 @@ this also works without the encryption keys and in older store formats. The same
 name of an epoch (``storage.api.epochs``) from a generation.
 """
 
-from __future__ import annotations
-
 import uuid
 from typing import Final
 

@@ -3,8 +3,6 @@
 ``broker_ext.history.resume`` has the transitions between the states.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final, NamedTuple
 

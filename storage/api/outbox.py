@@ -24,8 +24,6 @@ For example, a sink moves its cursor and enqueues what it passed in one operatio
     Settle(message.credential, now_ms, Failure.THROTTLED, due_ms=now_ms + 5_000)
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, unique

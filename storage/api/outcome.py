@@ -1,7 +1,5 @@
 """The base class of operations, which lets a type checker infer the type of each outcome."""
 
-from __future__ import annotations
-
 
 class Operation[Result_co]:
     """An operation of a batch. Unless it is refused, its outcome has the type in brackets."""

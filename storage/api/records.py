@@ -1,8 +1,6 @@
 """The values that the store accepts and returns: consumers, subscriptions, deliveries, wills and
 losses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum

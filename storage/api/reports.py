@@ -13,8 +13,6 @@ history until the broker has read them. ``Consumer.dropped`` describes the backl
 subscriptions have the same meaning as in ``PendingMessages``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from enum import IntFlag
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ the shared log. A state changes with the batch whose effects it describes. The s
 encrypts it, and does not look inside.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, Protocol

@@ -10,8 +10,6 @@ allowance of its own:
   backlog only in the commit that stores its answers (P20).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

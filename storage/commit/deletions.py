@@ -5,8 +5,6 @@ receipt. Readers therefore check the offsets recorded here, and wait while a del
 committed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

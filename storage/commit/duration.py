@@ -3,8 +3,6 @@
 A disk that hangs reports no error, so nothing else tells the operator why publishers wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Requests whose sizes have the same power of two form a class, which is first in,
 classes get equal shares of the bytes (self-clocked fair queueing).
 """
 
-from __future__ import annotations
-
 from heapq import heappop, heappush
 from itertools import count
 

@@ -3,8 +3,6 @@
 After an outage, a whole fleet may need the same unacknowledged firmware again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field

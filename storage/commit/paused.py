@@ -4,8 +4,6 @@ If all of them continued together, their data would exceed the limit at once. So
 woken in turn, only as many as the store has room for.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from enum import IntEnum, auto

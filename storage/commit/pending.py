@@ -1,7 +1,5 @@
 """The writes of one commit, together with the callbacks that wait for them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

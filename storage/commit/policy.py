@@ -13,8 +13,6 @@ many independent publishers, waits are not wasted, so such a program does wait f
 This module has no timer and reads no clock. All times are seconds of a monotonic clock.
 """
 
-from __future__ import annotations
-
 import math
 from enum import IntEnum, auto
 from typing import Final

@@ -5,8 +5,6 @@ Both write through the committer of the broker, so their operations share commit
 ``storage.api.outbox`` says what the operations do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Final

@@ -5,8 +5,6 @@ queried. So 500 sessions that return at once, each with its own topic, do not ea
 message.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator

@@ -9,8 +9,6 @@ While the broker sheds, it keeps the backlog short, so that QoS 1 and 2 do not w
 commits. A disk that commits quickly again causes no shedding, whatever the load.
 """
 
-from __future__ import annotations
-
 import logging
 from math import inf
 from typing import Final

@@ -6,8 +6,6 @@ online subscribers even if the disk hangs (P11). So when no waiting publisher ha
 STALL_S, QoS 0 is no longer stored, and its publishers continue.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -4,8 +4,6 @@ A broadcast makes thousands of sessions claim a message and settle the previous 
 operation and a callback object for each session would take a tenth of the broker's CPU time.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -5,8 +5,6 @@ nothing expire. The timeline converts broker time to dates, and lets broker time
 restart.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

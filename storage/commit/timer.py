@@ -8,8 +8,6 @@ then *gathers*: it stays open for a few more turns of the loop. On an idle loop,
 microseconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -7,8 +7,6 @@ process but not the machine. If the next start finds that head both there and in
 nothing was lost.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import uuid

@@ -5,8 +5,6 @@ with the process. On POSIX it must remain an ``flock``, which earlier releases u
 never deleted, because two processes could then lock two different files.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

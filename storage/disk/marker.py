@@ -34,8 +34,6 @@ These restores can go unnoticed:
   Linux.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

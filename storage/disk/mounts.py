@@ -1,7 +1,5 @@
 """Finds the file system of a path in Linux's table of mounts."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

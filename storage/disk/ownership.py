@@ -8,8 +8,6 @@ root may be working in another user's directory.
 On Windows, files inherit the access control list of the directory instead.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

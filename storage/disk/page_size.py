@@ -18,8 +18,6 @@ that is left over means that the conversion was interrupted. The next opening th
 again: a supervisor that limits the time for a start would otherwise keep the broker down for ever.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -10,8 +10,6 @@ readers. Each queue gives the reader thread one pass at a time, which limits how
 other jobs wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence

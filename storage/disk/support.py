@@ -1,7 +1,5 @@
 """What each backend supports. This module imports neither ``lmdb`` nor ``sqlite3``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -8,8 +8,6 @@ loop pauses after posting a job, until the job starts to wait for the disk (``go
 counts as busy if it posts the next job from the previous job's callback, or if the job is large.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import deque

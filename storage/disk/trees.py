@@ -6,8 +6,6 @@ which each key has a one-byte prefix for its space. The shared tree may also be 
 META's keys are ASCII words, which sort before all prefixes.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from storage.rows.kv import KEY_BYTES_MAX, MESSAGE_SPACES, Space

@@ -5,8 +5,6 @@ versions of SQLite share the file: two copies of 48 bytes, each with the number 
 at byte 16, in native byte order.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import weakref

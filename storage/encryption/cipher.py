@@ -11,8 +11,6 @@ An encrypted value, numbers big-endian:
     ...  16s  tag
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 

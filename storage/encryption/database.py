@@ -24,8 +24,6 @@ META has a row for each key that something may be encrypted with:
 The database opens only if the keyring has the correct key for each of these rows.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Iterator, Mapping

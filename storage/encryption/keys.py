@@ -17,8 +17,6 @@ its group must not be able to write it.
 Errors and ``repr`` show only a key's id, never its secret (P13).
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import os

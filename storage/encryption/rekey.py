@@ -9,8 +9,6 @@ After a crash the next pass starts over, and has to write only what is left. A r
 decrypted is damaged with any key: it is counted, and stays as it is.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from storage.encryption.database import DatabaseKeys

@@ -9,8 +9,6 @@ The package ``cryptography`` takes 6 MB of memory, so a store without keys must 
 module.
 """
 
-from __future__ import annotations
-
 import os
 from functools import lru_cache
 from itertools import count

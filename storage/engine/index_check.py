@@ -4,8 +4,6 @@ A missing index entry would make a subscriber skip a message unnoticed. So each 
 looked up in the index, and each filter's totals and rankings are recomputed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache, lru_cache

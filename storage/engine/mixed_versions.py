@@ -13,8 +13,6 @@ also undoes its own reports, because the owner publishes the events and receipts
 Operations whose meaning has changed since the owner's format are translated here, too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 

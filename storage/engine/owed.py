@@ -11,8 +11,6 @@ These functions are pure, and look only at subscriptions. Whether the message it
 is superseded or is in flight is for the caller to check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from storage.api import NO_LOCAL, Subscription

@@ -4,8 +4,6 @@
 STATE  key -> the value in MessagePack; checksum, seeded with the key's CRC-32
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from zlib import crc32
 

@@ -5,8 +5,6 @@ every commit would be too slow. All this data can be derived from the rows, so t
 after a failed transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final

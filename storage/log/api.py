@@ -1,7 +1,5 @@
 """The interface of the replicated log, kept small so that JetStream could be replaced."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 

@@ -6,8 +6,6 @@ continues the replica's last record, and that each new owner has the same store.
 The *follower* here follows the cluster's log, and is unrelated to the followers of the history.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ Each node broadcasts its state a few times a second. Timeouts are counted in the
 node receives from itself. So a node that is cut off or paused does not blame the other nodes.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 from typing import Final

@@ -8,8 +8,6 @@ The stream has no ``max_age``. Replicas commit without fsync, so after a power c
 the only place that has the last commits, however long the outage lasts. The owner trims it instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence

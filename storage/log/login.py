@@ -1,7 +1,5 @@
 """How a node logs in to NATS: TLS, a client certificate, credentials or a password."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from base64 import b32decode, b64encode

@@ -3,8 +3,6 @@
 Each request uses one connection. The caller chooses the server, and decides whether to retry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b64decode

@@ -5,8 +5,6 @@ logged that position with ``Advance.qos0_through`` and ``PassQos0``. Earlier own
 position, so any message may have been sent.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

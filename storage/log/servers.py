@@ -5,8 +5,6 @@ reveal this setting only to an account that may query them, which `cluster-init`
 that permission, the setting cannot be checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

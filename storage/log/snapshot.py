@@ -5,8 +5,6 @@ the log. The backup runs in a child process, ``python -m storage.log.snapshot DA
 LMDB must not be opened twice in one process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import shutil

@@ -3,8 +3,6 @@
 Nodes and shards create suitable streams, but an operator may have created or edited the stream.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 

@@ -10,8 +10,6 @@ A restore writes a new generation into the database file itself. A new sidecar w
 if somebody put the old sidecar back, the restored database would look like the original.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Runs maintenance in a child process, because reading a damaged LMDB file can crash a process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool

@@ -3,8 +3,6 @@
 A row that is damaged or cannot be decrypted counts as a row, but its content is not counted.
 """
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from dataclasses import asdict
 from pathlib import Path

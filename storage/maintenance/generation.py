@@ -1,7 +1,5 @@
 """Starts a new generation by hand, after a restore that the store cannot notice."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -11,8 +11,6 @@ such a proof, the filter has lost a message (P21). The proof requires that:
   otherwise look like an empty backlog.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Migrates a store between SQLite and LMDB, by copying every row."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from pathlib import Path
 

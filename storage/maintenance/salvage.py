@@ -4,8 +4,6 @@ A scan stops at a damaged page, so a key space is scanned from both ends to reac
 history has numbers as keys, so its scan can also continue between two damaged pages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial

@@ -4,8 +4,6 @@ Each message must have a consistent state, and be listed in the right indexes. A
 rows than its messages need has dangling rows. Queue counts and audit records are checked too.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final

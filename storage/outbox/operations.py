@@ -4,8 +4,6 @@ Every change of a message's state is looked up in the table ``MOVES``. An operat
 refusal before its first write, because the rest of its batch still commits.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice

@@ -1,8 +1,6 @@
 """Implements ``Store.outbox``: read-only queries for queue counts, dead letters and audit
 records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice

@@ -15,8 +15,6 @@ Each crc covers the preceding bytes, and the number in the key. A message's row 
 topic or unhashed key, so the row can stay when the body is erased.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from operator import attrgetter
 from struct import Struct

@@ -1,7 +1,5 @@
 """Computes when to retry an outbox message after a failed attempt."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Final

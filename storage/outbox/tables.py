@@ -4,8 +4,6 @@ One message affects several key spaces, so operations must change messages only 
 ``Tables.put`` and ``Tables.delete``.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from storage.api.entry import Entry

@@ -25,8 +25,6 @@ A flipped bit in a body damages its entry; anywhere else it damages the block. A
 moved to another offset is damaged, too. The crc of a body is checked when its entry is read.
 """
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence

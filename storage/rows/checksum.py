@@ -4,8 +4,6 @@ The checksum's initial value, ``begun``, is derived from the row's key. So a row
 the wrong key also counts as damaged.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 from zlib import crc32

@@ -14,8 +14,6 @@ An entry's *distance* is its offset minus the first offset of its block, and so 
 key. The *origin* is the client id of the publisher, which No Local needs.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from functools import reduce

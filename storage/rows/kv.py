@@ -7,8 +7,6 @@ one *tree*, which is a SQLite table or a named LMDB database.
 A key has 1 to KEY_BYTES_MAX bytes. Keys sort as bytes, so numbers in keys are big-endian.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from enum import IntEnum, unique
 from struct import Struct

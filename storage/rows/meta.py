@@ -11,8 +11,6 @@ Rows in Space.META, each with a checksum:
     b"timeline"  ``Timeline`` in MessagePack (storage.system.timeline)
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from operator import attrgetter

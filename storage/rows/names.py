@@ -4,8 +4,6 @@ A name has up to 65,535 bytes, but a key at most 510. So the key of a long name 
 beginning and a hash, and the row's value has the whole name. Names are compared as bytes.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 

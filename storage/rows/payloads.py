@@ -8,8 +8,6 @@ content, so the table is never stale, and one table serves all stores and thread
 has a payload. A wrong count could cost memory, but never gives a wrong payload.
 """
 
-from __future__ import annotations
-
 from sys import getrefcount
 from threading import Lock
 from typing import Final

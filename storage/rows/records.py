@@ -17,8 +17,6 @@ Each row ends with a checksum that also covers the numbers in its key. A damaged
 because a corrupted cursor or packet id would silently lose messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, fields
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The pause between attempts, which doubles so that retries do not flood whatever is failing."""
 
-from __future__ import annotations
-
 
 def doubled[Time: (int, float)](pause: Time, shortest: Time, longest: Time) -> Time:
     """Return the pause that follows another pause, or ``shortest`` after no pause."""

@@ -3,8 +3,6 @@
 Syncing a file does not sync its name: that takes a sync of the directory.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

@@ -5,8 +5,6 @@ handler. After a kill of the broker, such a child would keep the data directory 
 bound. A device would not notice that the broker has closed its connection.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -4,8 +4,6 @@ Python shuts down every ``ThreadPoolExecutor`` when the main thread returns, and
 import the class from then on. A program may leave the broker running in another thread, though.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 from collections.abc import Callable

@@ -8,8 +8,6 @@ People and other programs are shown *dates*: broker times that are shifted to th
 correction of the wall clock also corrects the dates since the machine's last boot.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 

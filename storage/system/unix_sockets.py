@@ -1,7 +1,5 @@
 """Reaches a Unix socket in a data directory, even if its path is too long for a socket address."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

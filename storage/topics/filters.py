@@ -9,8 +9,6 @@ lookup per pattern. In the usual tree with a node per level, a filter with many 
 hundred times its size in memory.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import lru_cache

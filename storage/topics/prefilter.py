@@ -4,8 +4,6 @@ Matching one topic in Python takes as long as searching a thousand for a literal
 So a device pays next to nothing for the topics of other devices.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Backs up, restores, checks and copies a store in an older format, without upgrading the store."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from zlib import crc32

@@ -3,8 +3,6 @@
 The result depends on nothing but that content, apart from the random parts of encryption.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

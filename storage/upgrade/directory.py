@@ -12,8 +12,6 @@ The old file is kept without its sidecar, so a rollback starts a new generation,
 does. A cluster's replica has no sidecar, and starts over after any crash.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

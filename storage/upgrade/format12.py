@@ -5,8 +5,6 @@ spaces share one tree, `meta` in SQLite and `shared` in LMDB, in which a key beg
 the number of its space.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from struct import Struct
 from typing import Final

@@ -14,8 +14,6 @@ The journal has the cursor, the claims and the inbound packet ids of each online
 rows of such a consumer are outdated or absent. So the reader replays the journal first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -11,8 +11,6 @@ The trees are those of format 13. What differs:
                   its subscriber as user, its reason as login, and its last offset as qos0_after
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple

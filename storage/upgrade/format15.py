@@ -11,8 +11,6 @@ The trees are those of format 14, plus a tree for the states. What differs:
     journal       a step has qos0_through, before the incarnation
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import cached_property
 from typing import Any, Final, NamedTuple

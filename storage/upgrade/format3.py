@@ -4,8 +4,6 @@ Each space has a tree of its name, and each record begins with a version byte. W
 topics and filters are encrypted too, and keys hold hashes of them: so names are read from values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cached_property
 from struct import Struct

@@ -14,8 +14,6 @@ An encrypted row is bound to the database, the number of its space and its key. 
 released, so they must not change.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 A *tree* is a SQLite table or a named LMDB database, with rows in key order.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager

@@ -5,8 +5,6 @@ The interval is an hour here, so a client that is wrongly made to wait fails its
 The broker may keep a batch open for this interval, so that more messages share one commit.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.config.settings import read_settings

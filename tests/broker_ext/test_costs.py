@@ -4,8 +4,6 @@ The measure is *steps*: lines of the product that the event loop and the store's
 time, steps do not depend on the machine's load. Steps miss a loop inside one builtin call.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 Also covers the timers: keep alive, session expiry and retention.
 """
 
-from __future__ import annotations
-
 import gc
 
 import pytest

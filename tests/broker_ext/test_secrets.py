@@ -1,7 +1,5 @@
 """P13: payloads and passwords are in no log line, no repr and no error."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """``python -m tests.crash`` runs a crash campaign, or repeats a campaign from its seed."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -1,7 +1,5 @@
 """Starts and kills the campaign's broker processes, which use one data directory in turn."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -7,8 +7,6 @@ With ``--sealed``, the store is encrypted and its keys are rotated. With ``--ful
 full from time to time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

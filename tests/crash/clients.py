@@ -4,8 +4,6 @@ Most clients choose the MQTT version anew for each connection. Each client has i
 generator, so its decisions do not depend on the order in which the others' packets arrive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -4,8 +4,6 @@ The broker has no option for this, so a point is patched into the process before
 The fault model is SIGKILL: only data that was written to the operating system survives.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import random

@@ -5,8 +5,6 @@ AMQTT_DURABLE_SEED, or run ``python -m tests.crash --seed N --store S --kills K`
 prints each crash.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -10,8 +10,6 @@ plugin or a client as late as possible, which would otherwise take hundreds of s
 This is the delay bounding of Emmi, Qadeer and Rakamaric.
 """
 
-from __future__ import annotations
-
 import random
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 

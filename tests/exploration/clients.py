@@ -4,8 +4,6 @@ An ``Identity`` is a client's session state, which outlives its connections. A `
 connection. It runs a script of steps, and completes QoS 1 and 2 handshakes automatically.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING, Any, NamedTuple
 

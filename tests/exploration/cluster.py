@@ -5,8 +5,6 @@ or delay requests and answers. A real commit thread blocks while it waits for th
 to the log first lets the chooser run any number of other events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -1,7 +1,5 @@
 """How long interleavings are explored."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Run a scenario under many schedules."""
 
-from __future__ import annotations
-
 import gc
 import logging
 from dataclasses import dataclass

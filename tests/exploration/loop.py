@@ -5,8 +5,6 @@ event between any two callbacks. Timers fire in order of their deadlines, when n
 and the test asks for it. The clock then jumps to the deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import deque

@@ -6,8 +6,6 @@ state: after each step, when the broker is idle, and at the end. Expected result
 observations, and never from the broker's own decisions. A unique payload identifies each message.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ Each retained message must arrive once per SUBSCRIBE, after the older messages o
 before the newer messages.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 

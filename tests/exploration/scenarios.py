@@ -4,8 +4,6 @@ A scenario has no assertions, because ``promises.py`` checks every run. A *link*
 named ``client/number``. Links connect in any order, unless their scripts begin with a wait.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final
 
 from broker_ext.config.settings import Settings

@@ -4,8 +4,6 @@ A batch takes two steps: ``commit`` makes it visible to reads, and ``tell`` call
 back. Any other event can happen between the two. ``fail`` takes the place of ``commit``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import TYPE_CHECKING, Any, Protocol

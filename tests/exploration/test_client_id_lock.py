@@ -7,8 +7,6 @@ order. ``world.link("dev/7")`` is connection 7 of the client "dev", and ``link.r
 return code of its refusal. ``world.ledger`` checks the promises of DESIGN.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -6,8 +6,6 @@ postpones an actor, such as a client or the store. A schedule records these choi
 deliberate bug in the broker.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.exploration.choices import Delays, Option, Usual, Wandering, systematic

@@ -9,8 +9,6 @@ connection 1 of the client "dev". ``world.intrude`` plays the other node, and ``
 checks the promises of DESIGN.md.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import pytest

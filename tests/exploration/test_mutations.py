@@ -4,8 +4,6 @@ A mutation patches a bug into the broker. ``explore`` then runs a scenario under
 event orders, and returns the first violation. This shows that the exploration's checks can fail.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.exploration.explore import explore

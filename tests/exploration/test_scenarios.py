@@ -4,8 +4,6 @@ A scenario scripts a few clients of a real broker with a simulated store, networ
 schedule is one order of their events. The fixture ``schedules`` says how many orders to try.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

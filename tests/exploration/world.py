@@ -1,7 +1,5 @@
 """One broker, its store, its clients and its plugins, moved step by step by a ``Chooser``."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from dataclasses import replace

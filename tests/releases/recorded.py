@@ -1,7 +1,5 @@
 """Unpacks a store that a release recorded, and compares its contents after an upgrade."""
 
-from __future__ import annotations
-
 import json
 from copy import deepcopy
 from unittest import mock

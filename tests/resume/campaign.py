@@ -4,8 +4,6 @@ The campaign starts and stops real broker processes, while several devices and a
 reconnecting. Their packets are recorded, and the simulation's oracle checks the recording.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

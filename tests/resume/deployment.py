@@ -4,8 +4,6 @@ The broker starts as a user would start it, with ``amqtt -c broker.yaml``. While
 a test can change, copy or restore the data directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -3,8 +3,6 @@
 ``Deployment`` copies this file beside the configuration, which loads it as ``probe.Probe``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Publishes, prunes and resumes on a broker in this process, with each kind of store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

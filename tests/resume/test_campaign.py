@@ -4,8 +4,6 @@ The campaign runs a few broker processes, or ten times as many with ``--long`` o
 AMQTT_DURABLE_LONG=1. Set AMQTT_DURABLE_SEED to repeat a run's decisions.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -4,8 +4,6 @@ These tests cover real stores, crashes and damage. The API itself is tested in
 ``tests/broker_ext/history/test_history.py``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A limit deletes messages only from the consumers that exceed it, and spares all others."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -5,8 +5,6 @@ acknowledge CONNACK, so the broker infers from later packets, such as a PUBACK, 
 read it.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

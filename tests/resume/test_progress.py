@@ -11,8 +11,6 @@ and is above that filter's ``from_offset``, was acknowledged or is in a stored c
 ``Model`` drives sessions through random steps, and checks the invariant after each step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -13,8 +13,6 @@ notices the loss, and the broker refuses the resume: it closes the connection an
 session.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

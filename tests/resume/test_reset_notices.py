@@ -1,7 +1,5 @@
 """Resets and gaps are reported until the client has read a CONNACK, even across crashes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

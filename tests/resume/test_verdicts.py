@@ -1,7 +1,5 @@
 """Every outcome of the resume check, with a paho client and a real broker process."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import TYPE_CHECKING, Literal

@@ -5,8 +5,6 @@ is repeated, a session is reset, two watchers see different orders, or the broke
 restore may repeat what came before it, and lose what was acknowledged after its backup.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -1,7 +1,5 @@
 """Persistent MQTT 3.1.1 clients over TLS that keep their side of QoS 1 and 2 across connections."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import count, cycle

@@ -4,8 +4,6 @@ A fault is a context manager. It injects the fault, yields the victim's name, an
 whatever does not recover by itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import shutil

@@ -1,7 +1,5 @@
 """Small disks for data directories. They need the namespaces of ``network.isolate``."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from contextlib import contextmanager, suppress

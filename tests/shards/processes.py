@@ -1,7 +1,5 @@
 """The processes below a supervisor, as /proc shows them."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each device publishes with QoS 1 and 2 to a neighbour. Each shard also has a wat
 all messages, and a member of one shared subscription.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import contextmanager

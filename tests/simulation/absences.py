@@ -4,8 +4,6 @@ Random moves seldom line up a backup, a half-finished QoS 2 handshake, a restore
 An absence has that outline, and draws the details.
 """
 
-from __future__ import annotations
-
 
 class Absence:
     """Adds one episode to a ``Script``, with a new device and a subscriber to its messages."""

@@ -1,7 +1,5 @@
 """Turns seeds into plans, runs and shrinks plans, and counts the rare states that they reach."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 from collections import Counter

@@ -3,8 +3,6 @@
 A plan's steps call the public methods of ``Client``. Every packet is recorded for the oracle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import deque

@@ -3,8 +3,6 @@
 Only the commander's thread is left out: ``_step`` does its work whenever bytes come or time passes.
 """
 
-from __future__ import annotations
-
 from paho.mqtt.client import Client as Paho
 from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 from paho.mqtt.packettypes import PacketTypes

@@ -1,7 +1,5 @@
 """Runs the simulation in a subprocess, because ``seams.py`` patches its process permanently."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -5,8 +5,6 @@ the sessions or messages. The broker's pages and batches are so small that the f
 fills them.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.simulation import known, swarm

@@ -6,8 +6,6 @@ message is the first word of its payload, and also its Correlation Data. A messa
 may have its key in the topic, after ``/empty/``.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 

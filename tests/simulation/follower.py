@@ -1,7 +1,5 @@
 """A simulated follower: an MQTT 5 client with a clean session, which keeps its own position."""
 
-from __future__ import annotations
-
 from broker_ext.wire import Connack, Disconnect, Properties, Property, Publish, Suback
 from tests.simulation.clients import Client
 from tests.simulation.oracle.feeds import Position, identifiers_of, position_in, user_properties

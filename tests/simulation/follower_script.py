@@ -4,8 +4,6 @@ A follower accompanies the other steps of a script, and then has an episode of i
 a second follower reads the whole history, which shows the oracle the offsets of skipped messages.
 """
 
-from __future__ import annotations
-
 from tests.simulation.plan import Step
 
 FOLLOWER = "follower"

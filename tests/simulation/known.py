@@ -3,8 +3,6 @@
 Each has a plan of its name in ``plans/open``. A test fails when that plan passes: then delete both.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from tests.simulation.facts import Called

@@ -4,8 +4,6 @@ A kill at a random time seldom falls between the packet and the commit, and a ki
 commit never does.
 """
 
-from __future__ import annotations
-
 from tests.simulation.plan import Step
 
 PACKET_TYPES = {

@@ -1,7 +1,5 @@
 """The password file and the issuer of tokens, in a world whose clients have to log in."""
 
-from __future__ import annotations
-
 import jwt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat

@@ -5,8 +5,6 @@ killed process are dropped. The callbacks of a paused process run when the proce
 iteration of the loop takes TURN_S. When no callback is ready, time jumps to the next timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import heapq

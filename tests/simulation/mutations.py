@@ -5,8 +5,6 @@ function is renamed, rename it here. If the plan no longer catches the fault,
 `python -m tests.simulation --find NAME` searches seeds for another plan.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Bytes arrive after a random delay, and sometimes in pieces. All data from one ho
 arrives in order, even across connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import deque

@@ -1,7 +1,5 @@
 """A plan is all that a world needs to run: it can be printed, stored as JSON, and shrunk."""
 
-from __future__ import annotations
-
 import json
 import random
 from dataclasses import asdict, dataclass, field

@@ -1,7 +1,5 @@
 """Records the packets of a test with real processes, for the simulation's oracle."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections import Counter

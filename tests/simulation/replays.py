@@ -1,7 +1,5 @@
 """Replays the saved plans. Regressions must pass; mutations and open faults must be caught."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Makes a failing plan smaller, for as long as it breaks the same rule."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 

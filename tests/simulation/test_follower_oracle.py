@@ -4,8 +4,6 @@ No broker runs. In each scenario, a follower has started at position 0, and the 
 were then acknowledged. Each further step names a method of ``Scenario`` and its arguments.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.wire import (

@@ -3,8 +3,6 @@
 No broker runs: each test chooses the findings of its worlds.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import SimpleNamespace

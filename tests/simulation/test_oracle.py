@@ -5,8 +5,6 @@ semicolons. Each step names a method of ``Scenario`` and its arguments. At the s
 ``pub`` and ``sub`` are online, and ``sub`` has subscribed to ``t/#`` with QoS 2.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -5,8 +5,6 @@ world). ``simulate`` runs the simulation's command line. Kept plans are saved in
 them must detect a mutation, which is a deliberate bug in the broker.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The oracle finds a webhook's lost messages, and its repeated QoS 0 messages. No broker runs."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.wire import Connack, Connect, Pingreq, Pingresp, Puback, Publish

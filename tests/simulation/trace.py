@@ -1,7 +1,5 @@
 """Formats the plan, packets and findings of a simulated run as a readable trace."""
 
-from __future__ import annotations
-
 import json
 
 from broker_ext.wire import Property

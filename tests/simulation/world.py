@@ -4,8 +4,6 @@ The world takes the plan's steps, ends all faults, and lets every client return 
 oracle then checks the recorded facts.
 """
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """Helpers for the store's tests: backends, a database that can be reopened, and its dump."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests of the fault injection in ``faults.py``, on which the broker's tests rely."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -9,8 +9,6 @@ The seed is printed when the machine fails (``--hypothesis-seed=N`` replays it).
 for minutes and begins with another seed each time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import ExitStack

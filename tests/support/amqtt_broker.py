@@ -1,7 +1,5 @@
 """Real amqtt brokers in this process, and clients for them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

@@ -1,7 +1,5 @@
 """Self-signed certificates for TLS servers."""
 
-from __future__ import annotations
-
 import datetime as dt
 import ipaddress
 import ssl

@@ -1,7 +1,5 @@
 """Compacts in every commit, to expose a broker that relies on a message the store may delete."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from storage.api import Erase, Prune

@@ -1,7 +1,5 @@
 """Measures cost in executed lines of Python, which do not depend on the machine's load."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """What all stand-ins for amqtt's plugins have in common."""
 
-from __future__ import annotations
-
 from broker_ext.sessions.backoff import Downtime
 
 

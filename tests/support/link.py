@@ -3,8 +3,6 @@
 A test that expects each packet in turn uses ``tests.support.mqtt.Client`` instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

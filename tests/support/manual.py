@@ -1,7 +1,5 @@
 """Extracts the code blocks of the manual, and runs them as printed."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Installs packages for Node.js."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

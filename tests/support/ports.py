@@ -1,7 +1,5 @@
 """Loopback ports for the servers that tests start."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

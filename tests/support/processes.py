@@ -4,8 +4,6 @@
 default, both fork from a process that has already imported the broker, which saves half a second.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

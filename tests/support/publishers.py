@@ -1,7 +1,5 @@
 """Publishers for a broker process: one message at a time, or a flood."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The receiving side of a client's session, which outlives its connections."""
 
-from __future__ import annotations
-
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel
 
 

@@ -1,7 +1,5 @@
 """The source of earlier releases, for tests that run a release from its own commit."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

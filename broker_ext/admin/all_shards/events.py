@@ -1,7 +1,5 @@
 """Merges the events of all shards and of their supervisor into one list, ordered by time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Any, Final

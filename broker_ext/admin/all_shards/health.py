@@ -4,8 +4,6 @@ The result has each shard's own checks, a check that all shards are up, and a ch
 log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Sequence

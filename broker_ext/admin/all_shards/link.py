@@ -5,8 +5,6 @@ therefore probes ``/health/live``. If the probe times out, the shard counts as *
 requests fail immediately until the shard answers a probe again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping

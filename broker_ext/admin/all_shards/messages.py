@@ -4,8 +4,6 @@ Every shard reads all messages from the shared log and keeps all retained messag
 handle most of these operations. But an offset is valid only in one shard's history.
 """
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import Any, Final
 

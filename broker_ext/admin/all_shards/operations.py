@@ -4,8 +4,6 @@ Each request is validated as on a single broker. The operation's merge function,
 ``broker_ext.admin.catalog`` declares, then queries the shards and combines their results.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Merges the counters, history sizes, losses and shared subscriptions of all shards."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from operator import itemgetter

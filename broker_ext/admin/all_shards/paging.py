@@ -6,8 +6,6 @@ position in each shard's list. A text token joins the shards' tokens with commas
 a *bookmark*, for which the supervisor remembers the positions.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Mapping, Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """Operations on the shards themselves: their state, their nodes in a cluster, and their keys."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

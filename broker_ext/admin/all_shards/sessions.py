@@ -4,8 +4,6 @@ A request for one client goes to that client's shard. Lists and counts are merge
 ``broker_ext.admin.session_list`` explains the order and the page tokens of the session list.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import Counter

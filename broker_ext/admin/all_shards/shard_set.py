@@ -1,7 +1,5 @@
 """Calls an admin operation on one shard or on several, and records which shards fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus

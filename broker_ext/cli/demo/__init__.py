@@ -9,8 +9,6 @@ run, and 130 or 143 after a signal. With 1 and 3, the broker's log and data are 
 is printed.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import secrets

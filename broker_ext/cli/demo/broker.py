@@ -1,7 +1,5 @@
 """The broker of the demo: a real `amqtt -c broker.yaml` process, to be killed and started again."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import socket

@@ -4,8 +4,6 @@ Automatic reconnects are off, and the demo reconnects each client once the broke
 attempt would make paho republish a QoS 2 message as a new message (`amqtt-durable docs libraries`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections import Counter, deque

@@ -4,8 +4,6 @@ Tests and benchmarks use the servers, too. In production the servers run on thre
 manual's page `cluster` describes.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Counts the demo's lost, duplicated and reordered readings, and formats the result."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A deliberately unreliable HTTP receiver for the demo's webhook, and its statistics."""
 
-from __future__ import annotations
-
 import hmac
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """Formats the results of the demo for `--json`."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass
 from typing import Any
 

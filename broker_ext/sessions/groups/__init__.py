@@ -28,8 +28,6 @@ negative offsets.
     member     a session as a member, one delivery, and how deliveries are stored
 """
 
-from __future__ import annotations
-
 from broker_ext.sessions.groups.group import Group
 from broker_ext.sessions.groups.groups import Groups
 

@@ -9,8 +9,6 @@ may also decide by client id. So a group relies on equal user names only when th
 otherwise stop, and then makes the message a dead letter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 The CONNECT may still be incomplete. It is validated later, by the shard that serves the client.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from broker_ext.wire.kinds import CONNECT

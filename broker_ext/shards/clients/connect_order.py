@@ -6,8 +6,6 @@ delete the newer session (P7). So CONNECTs are compared by the time at which the
 which Linux records for each socket.
 """
 
-from __future__ import annotations
-
 import socket
 from collections import OrderedDict
 from contextlib import suppress

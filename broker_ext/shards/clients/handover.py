@@ -12,8 +12,6 @@ The client's file descriptor travels with the frame's first byte (SCM_RIGHTS). T
 and after the handover the client does not depend on this connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -5,8 +5,6 @@ of another broker. The supervisor therefore first binds each port without that o
 abstract Unix socket, named after the port, excludes other supervisors until the shards listen.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Iterable, Iterator

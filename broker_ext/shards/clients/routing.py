@@ -10,8 +10,6 @@ Until its id arrives, a client has the timeout and memory limit of an unauthenti
 The client counts towards ``max_connections`` only at its home.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -9,8 +9,6 @@ A socket stays open when its shard exits, because other processes hold it too. S
 supervisor must explicitly stop the socket from listening.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterable, Mapping, Sequence

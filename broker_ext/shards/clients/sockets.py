@@ -4,8 +4,6 @@ These are the ports that all shards share, an optional port of the shard's own f
 Unix socket for clients that other shards hand over.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ because a backend's whole backlog is on one shard. So a shard may use the space 
 leave unused. If the total is too large, only shards above their equal share delete messages.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Final

@@ -4,8 +4,6 @@ The shard measures how long it waits for its store. The time is counted in perio
 by a clock, so a pause of the whole process is not blamed on the disk.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -9,8 +9,6 @@ was given up may publish a will twice, if the will's record is missing from the 
 returns: the record was deleted to free space, or a delayed write has not reached NATS yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Final

@@ -5,8 +5,6 @@ heartbeats. These are plain NATS messages, so an idle broker writes nothing to d
 heartbeat only makes the log keep records longer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable

@@ -13,8 +13,6 @@ The shard is *lost* until another shard, the *donor*, sends its retained message
 say 800. The shard records that it has skipped messages, and continues with record 801.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

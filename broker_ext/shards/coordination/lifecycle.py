@@ -13,8 +13,6 @@ would prevent trimming again.
 On a new log, no shard serves clients until every shard has announced its groups.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

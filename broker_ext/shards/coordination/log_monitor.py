@@ -4,8 +4,6 @@ The shard ends if the log was replaced or the shard was given up, because it may
 messages. A log that does not answer, or refuses records, is reported to the operator.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -6,8 +6,6 @@ The *phase* is the status that the shard announces to other shards, such as "sta
 (``heartbeats``). "Member" here means a participant in the log, not a member of a group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -7,8 +7,6 @@ position. That is harmless: replaying the log from the position leaves the same 
 on every other shard.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

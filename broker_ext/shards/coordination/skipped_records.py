@@ -5,8 +5,6 @@ messages, because the shard's members may already have received some of them (P5
 sinks and bridges and serves all followers, so these also have a gap if shard 0 skips records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Limits the size of the shared log: each shard deletes its records once no shard needs them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from broker_ext.shards.coordination.disk_share import log_limit

@@ -7,8 +7,6 @@ No child outlives the supervisor: Linux kills a child when the thread that start
 the main thread may start children.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import logging

@@ -4,8 +4,6 @@ Only the owner of a shard listens at the shard's own port, so a TCP check finds 
 id HAProxy cannot read, or whose shard has no owner, goes to any shard, which passes it on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from string import Template
 from typing import Final

@@ -8,8 +8,6 @@ server as soon as the disk has space. A *reserve* file sets space aside, so that
 start and trim its log even on a full disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

@@ -5,8 +5,6 @@ uneven. Every supervisor therefore watches all shards, and computes the same nex
 host that would receive the shard requests the move.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple

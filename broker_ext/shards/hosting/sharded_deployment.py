@@ -4,8 +4,6 @@ Each host gets a second listener for HAProxy. That listener accepts a PROXY head
 but then requires a client certificate from the proxy CA.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final

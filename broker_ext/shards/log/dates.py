@@ -4,8 +4,6 @@ Each store measures time on its own timeline (*broker time*), which means nothin
 So records contain wall-clock times in milliseconds, called *dates*.
 """
 
-from __future__ import annotations
-
 from broker_ext.shards.log.records import LoggedMessage
 from storage.api import RETAINED, Entry
 from storage.commit.committer import Committer

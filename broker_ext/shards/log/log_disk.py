@@ -13,8 +13,6 @@ still use. That space depends on the log's size, because NATS frees only whole f
   it is large, or until only the space reserved for deletions is free (``storage.disk.space``).
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from pathlib import Path

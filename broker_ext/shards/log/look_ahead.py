@@ -9,8 +9,6 @@ that concern a record's writer, such as deleting a will that is now published. T
 routed later, when the reader reaches them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

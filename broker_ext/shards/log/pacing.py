@@ -10,8 +10,6 @@ shard's lag. For example, a record that was written 100 ms after its predecessor
 ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final

@@ -10,8 +10,6 @@ normally needs the records from 20 on. If a large message began in record 18 and
 incomplete, a restart must read from 18 (``read_from``), so the shard needs the records from 18 on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -10,8 +10,6 @@ Contents that are too large for one record span several records, the *fragments*
 the last fragment (``records``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -12,8 +12,6 @@ between the fragments. The contents take effect at the last fragment. If their s
 contents first, the incomplete contents are discarded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from struct import Struct
 from struct import error as StructError  # noqa: N812 - it is a class

@@ -9,8 +9,6 @@
 begins at the first record of the log.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -6,8 +6,6 @@ stream pushes each record to all shards. Pushes may be lost, so records are also
 A full stream refuses new records, and never deletes old ones by itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """The names of the shared log in NATS."""
 
-from __future__ import annotations
-
 from storage.log.requests import StreamSubjects
 from storage.log.servers import QUESTION
 

@@ -6,8 +6,6 @@ lagging shard slows its own publishers. A *stalled* shard, which cannot store me
 stopped reading the log, reads back through ``look_ahead``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -9,8 +9,6 @@ The directory of a shard or of the log may be a mount point. So a restore builds
 sets aside the old files, inside each of these directories.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress

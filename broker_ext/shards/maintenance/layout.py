@@ -6,8 +6,6 @@ has the broker's id and the number of shards. A *label* is the file that identif
 directory.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

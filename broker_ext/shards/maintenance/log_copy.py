@@ -4,8 +4,6 @@ A shard acknowledges a message before storing it, so after a crash some messages
 log. The backup of a stopped broker therefore includes the log's files, each with its SHA-256.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

@@ -6,8 +6,6 @@ of padding, and waits until the log is trimmed past the padding. Each shard's la
 trimmed, so every other shard responds to padding with a new record (``messages.effects``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

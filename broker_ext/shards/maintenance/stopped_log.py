@@ -6,8 +6,6 @@ Open *polls* must be finished first. In a poll, a shard asks the other shards th
 whether a message had a subscriber there, to decide on the receipt ``no_subscriber``.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from contextlib import ExitStack, closing

@@ -6,8 +6,6 @@ the log. A retained message is also queued for the log, because only a log recor
 stored retained messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -9,8 +9,6 @@ assignment (``group_assignment``), and the chosen shard routes a *private copy*:
 topic prefix that only this group reads (``routing.private_copies``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 from zlib import crc32

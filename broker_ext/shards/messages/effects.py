@@ -14,8 +14,6 @@ as soon as it has fetched that record (``log.look_ahead``), and sets ``own_throu
 reader later reaches record 25, only the effects common to all shards remain.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -15,8 +15,6 @@ Messages go to the first of these sets of shards that is not empty:
 While a group has a durable member anywhere, only shards that store its messages are eligible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 

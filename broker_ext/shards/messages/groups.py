@@ -11,8 +11,6 @@ settled in the commit that stores the position of the hand-back record, so a cra
 duplicates a message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable, Sequence

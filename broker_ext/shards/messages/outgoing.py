@@ -8,8 +8,6 @@ starting shard first reads the log, and then sends the remaining rows.
 Up to ``commit_bytes_max`` of rows wait in memory. Further rows wait only in the store (P12).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from functools import partial

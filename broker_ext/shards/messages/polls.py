@@ -13,8 +13,6 @@ Commands that discard the log of a stopped broker first apply the unsent answers
 (``maintenance.stopped_log.finish_polls``).
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from contextlib import suppress

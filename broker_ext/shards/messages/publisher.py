@@ -8,8 +8,6 @@ together with the position of that record, and PUBREC waits for the commit. So r
 never restores an id that the client has already released (P5).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -9,8 +9,6 @@ asking shard may publish 200 receipts.
 Questions and answers are plain NATS messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final, NamedTuple

@@ -8,8 +8,6 @@ store of each new shard. The files that identify each shard (*labels*) and the w
 After a kill, the next split starts over. After an error, the split empties the target.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from contextlib import ExitStack, closing

@@ -12,8 +12,6 @@ A delivery moves with its member, and keeps its offset and topic. Deliveries wit
 the heir.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

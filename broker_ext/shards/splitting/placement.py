@@ -5,8 +5,6 @@ only to the shards ``first``, ``first + before``, and so on. In a split from 2 s
 clients of shard 1 go to shards 1, 3 and 5.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from broker_ext.wire.home import home_of

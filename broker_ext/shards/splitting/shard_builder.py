@@ -15,8 +15,6 @@ The ENDED mark says that a message was already reported as expired or superseded
 is the one new shard that gets the group's backlog.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial

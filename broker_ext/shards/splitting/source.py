@@ -4,8 +4,6 @@ Opening or upgrading a database changes its files. So the files are copied first
 is opened, upgraded and checked.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

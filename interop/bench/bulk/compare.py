@@ -1,7 +1,5 @@
 """``python -m interop.bench bulk`` runs each shape on fresh brokers, ``together`` all on one."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -4,8 +4,6 @@ The buffers of loopback take megabytes at once, which hides a broker's flow cont
 keeps no payload, so a thousand of them can download a firmware.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

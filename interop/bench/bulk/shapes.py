@@ -1,7 +1,5 @@
 """Bulk traffic patterns ("shapes"). Each ends when all messages have arrived intact."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

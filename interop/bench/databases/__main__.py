@@ -1,7 +1,5 @@
 """The command line of ``python -m interop.bench.databases``."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 from contextlib import ExitStack, closing

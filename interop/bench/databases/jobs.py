@@ -1,7 +1,5 @@
 """The load on an application, and what is measured. A job ends when each reading is a row."""
 
-from __future__ import annotations
-
 import math
 import random
 import statistics

@@ -1,7 +1,5 @@
 """The source of each application. A program consists of a parser, a driver and a main part."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _PARSER: Final = """\

@@ -1,7 +1,5 @@
 """The databases, and a disk with slow syncs."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """Runs the everyday scenarios on several brokers in turn, and makes the table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final

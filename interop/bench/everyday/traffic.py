@@ -1,7 +1,5 @@
 """Independent devices that publish at random times, and what that traffic costs the broker."""
 
-from __future__ import annotations
-
 import os
 import random
 import select

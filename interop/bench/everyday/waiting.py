@@ -3,8 +3,6 @@
 Each shape connects its clients, and yields a function that performs one round.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

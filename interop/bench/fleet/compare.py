@@ -1,7 +1,5 @@
 """``python -m interop.bench fleet``: each shape on fresh brokers in turn, over TCP and TLS."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections import defaultdict

@@ -3,8 +3,6 @@
 In a wake, a device connects, subscribes, publishes one report and disconnects.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing

@@ -3,8 +3,6 @@
 Every packet has a Remaining Length of one byte, and every message QoS 1 or 0.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import selectors

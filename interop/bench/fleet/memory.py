@@ -4,8 +4,6 @@ Each shape runs with a small and a large fleet. The slope between them is the me
 connection. The rest does not grow with the fleet: the interpreter, caches and the newest messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

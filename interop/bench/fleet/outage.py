@@ -1,7 +1,5 @@
 """The shape "outage": a fleet with queued commands returns at once, after a broker restart."""
 
-from __future__ import annotations
-
 import multiprocessing
 import statistics
 import tempfile

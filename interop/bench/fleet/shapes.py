@@ -3,8 +3,6 @@
 The traffic is a closed loop, so it runs at the highest rate that the broker sustains.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final

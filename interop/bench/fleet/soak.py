@@ -4,8 +4,6 @@ A third of the devices is offline at any time, in turns. The others report to a 
 commands go to all of them. The run fails if a session is reset or a message is missing at the end.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Each scenario on a fresh sharded broker and on an unsharded one, and the tables."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple

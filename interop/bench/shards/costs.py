@@ -1,7 +1,5 @@
 """Measures a shard's CPU time for other shards' messages, and predicts how shards scale."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -4,8 +4,6 @@ The governor stops a process that has used its share, and continues it later (SI
 That slows neither the disk nor the clock: timers of a held process cost it a larger part.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Measures the latency from PUBLISH to delivery, under light load and without CPU limits."""
 
-from __future__ import annotations
-
 import random
 import statistics
 import time

@@ -1,7 +1,5 @@
 """A broker with any number of shards, and a fleet that finds them."""
 
-from __future__ import annotations
-
 import random
 import socket
 import tempfile

@@ -1,7 +1,5 @@
 """Deliveries a second while each broker process is held to a share of a core."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -8,8 +8,6 @@ The first run builds the stores in DIR, and later runs only add the readings sin
 run on copies. For 10 million readings, each store, copy and backup takes about 3 GB.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

@@ -1,7 +1,5 @@
 """The attached program, which stores a row for each reading. Run it beside ``broker.yaml``."""
 
-from __future__ import annotations
-
 import sqlite3
 
 from broker_ext import DurableBroker, InlineMessage

@@ -1,7 +1,5 @@
 """The production page's broker with an attached program, in a folder."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The fleet: paho clients with TLS and persistent sessions, which one thread drives."""
 
-from __future__ import annotations
-
 import selectors
 import threading
 import time

@@ -8,8 +8,6 @@ because compaction would take twenty minutes to find that no reading needs an in
 ``interop/test_bench_week.py`` shows that the API writes the same rows.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import AsyncIterator

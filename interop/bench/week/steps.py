@@ -1,7 +1,5 @@
 """What the benchmark measures: the life of a deployment, with the manual's commands."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Callable

@@ -31,8 +31,6 @@ remainder of ``+/alarm`` is only 13, because the earlier filter has 12. The row 
 not plain, because the cursor lies within the row, so its entries are examined one by one.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress

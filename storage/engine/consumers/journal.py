@@ -14,8 +14,6 @@ rows whether or not it has restarted. When the journal exceeds its capacity, a s
 online consumers replaces the rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -10,8 +10,6 @@ Only indexed messages count, and an online consumer is found only through its de
 caller must have the history indexed first, and add the lagging online consumers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from heapq import nsmallest

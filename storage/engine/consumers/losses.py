@@ -9,8 +9,6 @@ value  ``LostBacklog`` as an array of MessagePack; if it is requested, u64 numbe
        in the other ring, which gives their order; checksum
 """
 
-from __future__ import annotations
-
 from itertools import accumulate, islice
 from typing import Final
 

@@ -10,8 +10,6 @@ need it, the lender moves to Space.LENT.
           number of the lender u64 -> the lender, when it is not retained any more
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -6,8 +6,6 @@ functions also update the filter states, from which compaction learns which mess
 needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

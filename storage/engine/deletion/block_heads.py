@@ -6,8 +6,6 @@ message bodies, with the topics, sizes and flags. (The head of the history is un
 the cache, the database would return the whole row each time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Final

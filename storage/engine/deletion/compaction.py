@@ -19,8 +19,6 @@ Each operation has a work budget, so that other writes do not wait long. The wor
 the stored rows, so all replicas do the same. An operation that finds no work changes no row.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import chain, islice, takewhile

@@ -8,8 +8,6 @@ Every pin that is no longer in flight to an online consumer must be loose. The r
 then depends only on the stored rows, although a restart treats all pins as loose.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from storage.api import Claim

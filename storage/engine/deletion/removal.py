@@ -17,8 +17,6 @@ An entry's *position in a block* (``at``, ``positions``) counts from 0, and is n
 ``going`` has the positions to delete, and ``kept`` or ``staying`` the positions to keep.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence

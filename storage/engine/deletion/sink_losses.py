@@ -5,8 +5,6 @@ recorded at the deletion, instead of at its next read. There are few such consum
 checked against each deleted entry.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ in the key space CHORE, so they survive a restart:
     CHORE  kind u8, one or two numbers u64 -> nothing, or a bitmap
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from enum import IntEnum

@@ -12,8 +12,6 @@ end of its latest dropped backlog, so another drop can make the entries needed a
 (``Removal.index_again``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import islice, takewhile
 from typing import Final

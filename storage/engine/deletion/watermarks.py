@@ -14,8 +14,6 @@ each message, so a merge keeps at most ``marks_max`` watermarks. The lowest wate
 Both can cause a needless 410, but cannot hide a loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from operator import itemgetter

@@ -5,8 +5,6 @@ substring search. For many subscribers, matching each topic once against all the
 cheaper.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from typing import Final

@@ -27,8 +27,6 @@ POSITION and IN_FLIGHT describe offline consumers, which therefore need no memor
 are in ``FilterState.online`` and in the journal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from heapq import merge, nsmallest

@@ -19,8 +19,6 @@ the largest backlogs are found without examining the others. QOS0_INDEX lists th
 entries, except open rows, so that a few such entries are found among millions.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum

@@ -12,8 +12,6 @@ A row is deleted with its messages. If a row is missing or damaged, superseded m
 disk, and nothing is lost.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from storage.rows.checksum import checked, with_crc

@@ -4,8 +4,6 @@ Blocks cover every offset from the floor to the head, because an empty block rep
 deleted blocks. So an offset without a block means damage, and is never mistaken for a deletion.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache

@@ -5,8 +5,6 @@ So an estimate from the read's first few entries is enough. The index provides t
 fetching a block. If the index has too few entries, a small trial read decides.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum, auto
 from itertools import islice

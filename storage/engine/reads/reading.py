@@ -15,8 +15,6 @@ delivery is not guaranteed.
 ``fetch`` reads entries by their offsets, and ``NewestSearch`` finds the newest entry of a topic.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress

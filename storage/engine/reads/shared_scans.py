@@ -8,8 +8,6 @@ Sharing a pass never changes which entries a reader gets, only how many it gets 
 have equal shares of the limits, so no read can starve another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from functools import cache, partial
 from heapq import heappop, heappush

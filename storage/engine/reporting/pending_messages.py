@@ -5,8 +5,6 @@ the deletion. So a report includes each subscriber's subscriptions, position and
 deliveries (``storage.api.reports``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from storage.api import GROUP, Subscription, is_client_or_handler

@@ -6,8 +6,6 @@ A deleted session becomes a report. A backlog may be too large for a report, so 
 (``storage.api.reports``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 

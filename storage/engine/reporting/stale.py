@@ -36,8 +36,6 @@ report is AWAITED. If the PUBACK still arrives, the command was delivered. If th
 first, the command is reported as dropped.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence

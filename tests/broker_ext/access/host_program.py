@@ -1,7 +1,5 @@
 """Runs a subclass of amqtt's ``Broker``, as a host program does."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 
 from amqtt.broker import Broker

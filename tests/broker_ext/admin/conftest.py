@@ -1,7 +1,5 @@
 """Fixtures for the tests of the admin API and the dashboard."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

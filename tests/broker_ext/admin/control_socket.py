@@ -1,7 +1,5 @@
 """Serves a broker's control socket, and sends requests and commands to it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Opens the dashboard in Chromium."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """A stand-in for the cluster that the admin API reports on."""
 
-from __future__ import annotations
-
 from broker_ext.metrics.nodes import NodeState, ServerState
 
 OWNER = NodeState("site-1", "owner", 0, "10.0.0.1:7000", "")

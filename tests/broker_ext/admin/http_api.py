@@ -1,7 +1,5 @@
 """Serves a broker's admin API, and sends HTTP requests to it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

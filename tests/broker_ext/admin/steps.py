@@ -1,7 +1,5 @@
 """Common steps of the admin tests: cause a problem, and read metrics and traces."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

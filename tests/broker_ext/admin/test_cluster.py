@@ -1,7 +1,5 @@
 """Events, health checks and admin operations of a cluster, tested with fake nodes."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from pathlib import Path
 

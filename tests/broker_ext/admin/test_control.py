@@ -5,8 +5,6 @@
 `controlled` serves the control socket, through which commands reach the admin API.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import http.client

@@ -1,7 +1,5 @@
 """The dashboard, in a real Chromium."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """Finding a broken device on the dashboard, in a real Chromium."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

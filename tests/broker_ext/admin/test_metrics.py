@@ -1,7 +1,5 @@
 """The Prometheus metrics."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import fields
 from pathlib import Path

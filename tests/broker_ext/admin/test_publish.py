@@ -1,7 +1,5 @@
 """Publishing through the admin API."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Retained messages, as an operator lists and deletes them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Searching and counting sessions, at a bounded cost for each request."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.admin import session_scan

@@ -4,8 +4,6 @@ In a response, `waits` is the backlog in messages, `holds` is its size, `under_w
 messages in flight, and `now` is the outcome of a CONNECT at this moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

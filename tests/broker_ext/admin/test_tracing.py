@@ -1,7 +1,5 @@
 """The `trace` operation, which derives a message's outcome for each subscriber from the store."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@
 for exceeding max_held_messages. Each test answers five questions, which its comments state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

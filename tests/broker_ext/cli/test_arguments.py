@@ -1,7 +1,5 @@
 """The help texts of all commands, and their errors for invalid arguments."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`serve --check-config`, and the error when another module shadows the package `storage`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The `demo` command, with real broker processes and real clients."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -3,8 +3,6 @@
 The ``demo`` command kills a broker under traffic, and compares what was sent with what arrived.
 """
 
-from __future__ import annotations
-
 from http import HTTPStatus
 
 import pytest

@@ -1,7 +1,5 @@
 """The commands that find a broken device, against a real broker process."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

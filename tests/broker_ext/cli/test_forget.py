@@ -1,7 +1,5 @@
 """`forget` with a real broker process, and on its store alone."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

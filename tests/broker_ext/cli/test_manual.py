@@ -1,7 +1,5 @@
 """The commands and programs of the manual run as they are printed."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`outbox ...` against a real broker process with a sink, and against its store alone."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `passwd` command, which adds, changes and deletes the users of a password file."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`serve` as a real process: its output, its handling of signals, and start-up errors."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import queue

@@ -1,7 +1,5 @@
 """How `serve` builds and validates its configuration, and how it writes its log."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """`filters` and `max_delivery_attempts` in the configuration of a real broker."""
 
-from __future__ import annotations
-
 import json
 import signal
 from contextlib import AbstractContextManager

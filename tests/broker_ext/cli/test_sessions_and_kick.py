@@ -1,7 +1,5 @@
 """`sessions`, `kick` and the other inspection commands, against a real broker process."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

@@ -1,7 +1,5 @@
 """What `serve` tells systemd, over a real socket."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from pathlib import Path

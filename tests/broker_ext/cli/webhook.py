@@ -1,7 +1,5 @@
 """A webhook endpoint in a thread, and a publisher, for tests with a broker process."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

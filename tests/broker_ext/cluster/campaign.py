@@ -4,8 +4,6 @@ Owners and NATS servers are killed, and the oracle checks the packets that clien
 ``python -m tests.broker_ext.cluster.campaign [SEED [KILLS]]``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

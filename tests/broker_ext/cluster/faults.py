@@ -4,8 +4,6 @@ Run as root: python -m tests.broker_ext.cluster.faults. Fails if an acknowledged
 session is reset, or a node that the fault left running serves too late after NATS has a leader.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

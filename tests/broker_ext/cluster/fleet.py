@@ -1,7 +1,5 @@
 """Devices of MQTT 3.1.1 over TLS, light enough to run a thousand beside a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import closing, suppress

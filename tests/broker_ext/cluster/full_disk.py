@@ -4,8 +4,6 @@ Usage: ``python -m tests.broker_ext.cluster.full_disk SERVERS CELL FOLDER``. FOL
 small, separate file system.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Three hosts that run the files of `cluster-init`: real NATS servers and real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

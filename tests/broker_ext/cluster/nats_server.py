@@ -1,7 +1,5 @@
 """A single NATS server, and replication logs on it."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import AsyncIterator

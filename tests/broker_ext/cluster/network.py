@@ -4,8 +4,6 @@
 can leave, and the kernel removes all hosts and their processes however the program ends.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -5,8 +5,6 @@ OPTION...``. If the file DATA/die contains "STEP N", the node is killed the Nth 
 the step. A node that restarts itself runs this module again.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Two nodes and three NATS servers, as processes, which the crash campaign treats as one broker."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Common steps of the failover tests."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from broker_ext.cluster.node_options import inherit, options_of

@@ -4,8 +4,6 @@ The test causes 4 failovers, or 200 with ``--long``. To repeat a run's random de
 each failover, run ``python -m tests.broker_ext.cluster.campaign SEED KILLS``.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

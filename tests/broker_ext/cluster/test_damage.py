@@ -4,8 +4,6 @@ A ``Host`` is a cluster node, and ``SharedLog`` replaces NATS with a log in memo
 for the standbys, and compares their rows with the owner's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A node logs in to NATS and checks the server's settings. The tests use real NATS servers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b32encode, urlsafe_b64encode

@@ -1,7 +1,5 @@
 """What an operator sees of a cluster and does to it: look, move the sessions, stop a node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -3,8 +3,6 @@
 The two hosts, "here" and "there", are network namespaces. The tests need root and ``--long``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -5,8 +5,6 @@ and the last host has no IPv6. Fails at a failover, a disconnected neighbour, a 
 lost message, or sockets that stay open.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

@@ -1,8 +1,7 @@
 """Validation of the plugin's options: types, ranges, units and error messages."""
 
-from __future__ import annotations
-
 import re
+from annotationlib import Format, get_annotations
 from pathlib import Path
 from typing import Any, Final
 
@@ -10,10 +9,11 @@ import pytest
 from amqtt.broker import Broker
 from amqtt.errors import PluginError
 
-from broker_ext.config.settings import OPTIONS, read_settings
+from broker_ext.config.settings import OPTIONS, Settings, read_settings
 from tests.support.amqtt_broker import configuration, running
 
-TYPES: Final = {name: str(one.type).removesuffix(" | None") for name, one in OPTIONS.items()}
+DECLARED: Final = get_annotations(Settings, format=Format.STRING)
+TYPES: Final = {name: DECLARED[one.name].removesuffix(" | None") for name, one in OPTIONS.items()}
 WORDS: Final = {name: re.findall(r"\w+", text)[1:] for name, text in TYPES.items() if "Lit" in text}
 NUMBERS: Final = {
     name: (one.metadata["low"], one.metadata["high"])

@@ -1,7 +1,5 @@
 """The options of webhook and bridge sinks, and their error messages."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import asdict
 from pathlib import Path

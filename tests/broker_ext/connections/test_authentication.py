@@ -1,7 +1,5 @@
 """MQTT 5 enhanced authentication: AUTH exchanges with a method that a plugin provides."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -3,8 +3,6 @@
 The mock plugin denies receiving "secret", and publishing or subscribing to "forbidden".
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """MQTT 5 connections: CONNACK properties, session expiry, reset reasons, aliases and flow."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

@@ -4,8 +4,6 @@ Every answer must be valid MQTT 5 and respect the limits in the client's CONNECT
 log no exception, and must still serve another client afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Each scenario runs on both databases, and most run with clean and with persistent sessions.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Reason codes in PUBACK and PUBREC: 0x10 (No matching subscribers), 0x97 (Quota exceeded)."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.wire import Puback, Pubcomp, Pubrec, Pubrel

@@ -1,7 +1,5 @@
 """Limits on a client's topics and subscriptions, and the reason codes beyond them (P12)."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import AsyncIterator
 from itertools import product

@@ -3,8 +3,6 @@
 A test's name gives the expected reason code, and then its cause.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Memory limits for clients that are not yet authenticated, or that never read their socket."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

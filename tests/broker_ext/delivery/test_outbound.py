@@ -3,8 +3,6 @@
 There is no socket or store. The helpers below play the role of the session.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import hypothesis.strategies as st

@@ -1,7 +1,5 @@
 """A broker with receipts, and common steps of the receipt tests."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.wire import Properties, Property

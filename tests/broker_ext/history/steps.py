@@ -1,7 +1,5 @@
 """Publishes messages, and reads them from the history."""
 
-from __future__ import annotations
-
 import asyncio
 
 from broker_ext.history.subscription import HistoryMessage, HistorySubscription

@@ -4,8 +4,6 @@ The restart empties the cache of recent messages, so the session must read from 
 ``hang_read`` blocks that read until the test releases the returned gate.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.sessions import first_messages

@@ -6,8 +6,6 @@ subscribes a follower, ``after`` a position or from the ``last`` n messages. ``p
 delivery's position. ``verdict`` returns a SUBACK's Reason String and User Properties.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.history.subscription import WARNED_MAX

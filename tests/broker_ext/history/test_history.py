@@ -5,8 +5,6 @@ and ``retain_for`` says for how long. ``progress()`` returns the position to sav
 ``verified`` completes when all messages from before the subscription have been read without a gap.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -7,8 +7,6 @@ needed. The verdict REBIND is an unchecked resume in a new generation, and SKIP 
 gap.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -3,8 +3,6 @@
 The tests publish, disconnect and crash while the retained messages are being sent.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.wire import Puback, Pubcomp, Publish, Pubrec, Pubrel, Suback

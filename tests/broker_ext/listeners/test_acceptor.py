@@ -1,7 +1,5 @@
 """How clients are accepted, on both event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

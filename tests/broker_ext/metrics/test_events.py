@@ -1,7 +1,5 @@
 """The event log for operators: which client and store events are recorded, and its limits."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Clients can neither forge log lines nor flood the log."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Builds the JSON file of Mosquitto's dynamic security plugin."""
 
-from __future__ import annotations
-
 import json
 
 from tests.broker_ext.access.deployment import users

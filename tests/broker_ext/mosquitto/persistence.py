@@ -1,7 +1,5 @@
 """Builds and imports Mosquitto's persistence file."""
 
-from __future__ import annotations
-
 import io
 from contextlib import closing
 from pathlib import Path

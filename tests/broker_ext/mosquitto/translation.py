@@ -1,7 +1,5 @@
 """Translates a mosquitto.conf, and inspects the result."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.mosquitto.conf import read_conf

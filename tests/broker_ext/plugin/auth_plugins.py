@@ -1,7 +1,5 @@
 """amqtt plugins for ACLs and for MQTT 5 enhanced authentication."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

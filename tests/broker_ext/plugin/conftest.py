@@ -1,7 +1,5 @@
 """Fixtures of the tests with real amqtt brokers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

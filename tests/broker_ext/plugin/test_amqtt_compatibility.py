@@ -1,7 +1,5 @@
 """RELIES_ON lists the amqtt internals that the plugin uses. If one is missing, the start fails."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 from types import SimpleNamespace

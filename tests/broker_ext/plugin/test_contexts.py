@@ -1,7 +1,5 @@
 """``BrokerContext``, the API that amqtt offers to its plugins, works with durable sessions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The default of max_bytes does not shrink when the disk loses free space."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import NamedTuple

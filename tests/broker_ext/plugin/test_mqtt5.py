@@ -1,7 +1,5 @@
 """MQTT 5 clients of a real amqtt broker: its listeners, its plugins, its contexts."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

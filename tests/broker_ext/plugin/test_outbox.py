@@ -1,7 +1,5 @@
 """``plugin.producer`` and ``plugin.worker``, which give other plugins their own outbox queues."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """amqtt's own plugins beside ours: authentication, topics, $SYS, loggers, events."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A reload (SIGHUP) rereads certificates, passwords, keys and secrets, and survives bad files."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import ssl

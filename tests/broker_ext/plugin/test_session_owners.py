@@ -1,7 +1,5 @@
 """P14: a session belongs to the authenticated user that created it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

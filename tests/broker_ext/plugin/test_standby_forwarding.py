@@ -1,7 +1,5 @@
 """A standby node of a cluster forwards its clients to the owner through a tunnel."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

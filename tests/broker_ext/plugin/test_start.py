@@ -1,7 +1,5 @@
 """Start and stop: in this process, and as ``python -m amqtt.scripts.broker_script``."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

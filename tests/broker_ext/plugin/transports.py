@@ -1,7 +1,5 @@
 """A WebSocket client, and a round trip that checks a listener."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_ext.wire import Decoder, Packet, Puback, Publish

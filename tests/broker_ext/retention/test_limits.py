@@ -3,8 +3,6 @@
 ``publish`` waits for each PUBACK, so each message has its own commit and its own block.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

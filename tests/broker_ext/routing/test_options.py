@@ -1,7 +1,5 @@
 """MQTT 5: subscription options and identifiers, live, from the backlog and after a resume."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import pytest

@@ -3,8 +3,6 @@
 Also covers Message Expiry Interval, Maximum Packet Size and Receive Maximum.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

@@ -1,7 +1,5 @@
 """Per-topic rules (``keep: latest`` and ``expire_after``), and ``max_delivery_attempts``."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

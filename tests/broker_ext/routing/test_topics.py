@@ -1,7 +1,5 @@
 """Topic matching [MQTT-4.7], checked against a table of cases and a naive implementation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """An ACL that a test changes while the broker runs."""
 
-from __future__ import annotations
-
 import asyncio
 
 from broker_ext.routing.topics import plain_filter

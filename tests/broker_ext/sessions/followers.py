@@ -1,7 +1,5 @@
 """Helpers for followers: clients that subscribe from a start position in the history."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_ext.wire import Properties, Publish, Suback

@@ -3,8 +3,6 @@
 Also covers unexpected acknowledgements, the delivered QoS and overlapping filters (P10).
 """
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.wire import Disconnect, Puback, Pubcomp, Publish, Pubrec, Pubrel

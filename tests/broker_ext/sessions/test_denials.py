@@ -3,8 +3,6 @@
 The denial may be caused by an outage of the ACL's server, so the broker checks again later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 

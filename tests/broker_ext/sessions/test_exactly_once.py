@@ -4,8 +4,6 @@ The tests interrupt an exchange at each step by a dropped connection, a takeover
 In a step that is "under way", the commit has begun and hangs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

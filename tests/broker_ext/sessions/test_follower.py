@@ -7,8 +7,6 @@ messages. Each delivery carries its position.
 Properties.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

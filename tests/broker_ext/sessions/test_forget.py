@@ -1,7 +1,5 @@
 """The admin operation ``forget`` deletes sessions by client id, user or time offline."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_ext.admin.session_changes import forget

@@ -4,8 +4,6 @@ A conforming publisher and subscriber then reconnect and finish. QoS 2 messages 
 once and in order, and QoS 1 messages at least once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

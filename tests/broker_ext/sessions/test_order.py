@@ -1,7 +1,5 @@
 """A subscriber gets messages in the order of their publication, whatever their QoS."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

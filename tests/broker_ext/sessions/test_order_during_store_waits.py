@@ -1,7 +1,5 @@
 """QoS 2 messages and retransmissions stay in order while they wait for a commit or a read."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.wire import Properties

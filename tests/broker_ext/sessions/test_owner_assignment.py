@@ -1,7 +1,5 @@
 """Turning passwords on locks nobody out, and an operator can give a session to a user."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.wire import Disconnect, Reason

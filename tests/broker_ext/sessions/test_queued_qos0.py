@@ -3,8 +3,6 @@
 Many tests add the offline session "other", which makes the broker store every matching message.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Packet ids, CONNACK reasons, drop counters and wills after a restore or a lost session."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.admin.sessions import session

@@ -3,8 +3,6 @@
 A recovered will never replaces a newer retained message. An event records each outcome.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.sessions.peer import NODE_LOST

@@ -3,8 +3,6 @@
 Also covers the retained messages that a new subscription receives.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,8 +4,6 @@ CONNECTs for one client id are handled in order (P7). The store refuses, or *fen
 an older connection (P3). A session belongs to the user who created it (P14).
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc

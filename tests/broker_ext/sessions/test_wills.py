@@ -3,8 +3,6 @@
 A will belongs to one connection, and only the end of that connection publishes or deletes it (P9).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import count

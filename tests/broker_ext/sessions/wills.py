@@ -1,7 +1,5 @@
 """Common steps of the tests of wills."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from broker_ext.wire import Properties

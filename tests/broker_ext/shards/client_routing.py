@@ -1,7 +1,5 @@
 """Client ids and a certificate authority for the tests that route clients between shards."""
 
-from __future__ import annotations
-
 import pytest
 
 from broker_ext.shards.clients import routing

@@ -1,7 +1,5 @@
 """Common steps of the tests with shards on several hosts."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Runs shards in the test's process, on a real nats-server, with stores that can inject faults."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Runs the supervisor's local NATS server."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 

@@ -6,8 +6,6 @@ with served(tmp_path / "data", 3) as broker:
     broker.wait_until_back(1)
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Common steps of the tests with shards in this process."""
 
-from __future__ import annotations
-
 from broker_ext.wire import Property, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from tests.support.waiting import until
 

@@ -1,7 +1,5 @@
 """A real HTTP server as a webhook endpoint. A test can make it fail, stall, stop and restart."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable

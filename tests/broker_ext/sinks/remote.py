@@ -1,7 +1,5 @@
 """A fake remote MQTT broker on a real socket, whose reaction to each PUBLISH a test chooses."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Callable

@@ -6,8 +6,6 @@ disconnect, or "keep" to withhold the acknowledgement.
 `done` waits until the sink has delivered a number of messages. `drained` waits for pending commits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

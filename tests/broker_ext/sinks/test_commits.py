@@ -4,8 +4,6 @@
 number of messages. ``drained`` waits for pending commits.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

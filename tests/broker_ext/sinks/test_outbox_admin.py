@@ -4,8 +4,6 @@
 number of messages. ``drained`` waits for pending commits.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import logging

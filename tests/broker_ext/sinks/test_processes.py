@@ -1,7 +1,5 @@
 """Sinks of real broker processes lose no message when either broker is killed."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from pathlib import Path

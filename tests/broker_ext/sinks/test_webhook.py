@@ -4,8 +4,6 @@ UNAVAILABLE means that the endpoint cannot have processed the message. INDETERMI
 endpoint may have processed it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import gzip

@@ -4,8 +4,6 @@ The rules for clients do not see the program's stops and crashes, which therefor
 a client. The rules for handlers see them as the stops and crashes of an embedded program.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

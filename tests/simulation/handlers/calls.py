@@ -1,7 +1,5 @@
 """Groups the recorded calls of one handler for the oracle's rules."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from math import inf
 from typing import NamedTuple

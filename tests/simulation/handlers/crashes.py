@@ -1,7 +1,5 @@
 """Checks that crashes postpone a message, and that each start tries the waiting retries."""
 
-from __future__ import annotations
-
 from math import inf
 
 from tests.simulation.handlers import exemptions

@@ -1,7 +1,5 @@
 """The sentences that allow the exemptions from the rules for handlers."""
 
-from __future__ import annotations
-
 from tests.simulation.oracle.manual import cite
 
 CHANGED_PLACES = cite("QoS 0 out of place", "handlers", "QoS 0 messages can change places")

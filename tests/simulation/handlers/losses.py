@@ -3,8 +3,6 @@
 A world with ``max_dead_letters`` counts each dead letter with an exception as a burst.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from tests.simulation.facts import Copied, LossTold

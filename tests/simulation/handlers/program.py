@@ -1,7 +1,5 @@
 """The simulated program. Its handlers are coroutines, because threads are not simulated."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

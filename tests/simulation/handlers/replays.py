@@ -3,8 +3,6 @@
 The other rules do not see replayed calls, so a replay must not disturb what those rules check.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from tests.simulation.facts import ClockSet, Copied, Trouble

@@ -1,7 +1,5 @@
 """Checks a handler's dead letters, `trace` and backlog against the calls of its function."""
 
-from __future__ import annotations
-
 from tests.simulation.handlers import crashes, losses
 from tests.simulation.handlers.calls import offset_of
 from tests.simulation.handlers.program import mistyped

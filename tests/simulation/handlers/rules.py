@@ -1,7 +1,5 @@
 """Checks which messages a handler gets, in which order, and that its outputs arrive."""
 
-from __future__ import annotations
-
 from itertools import combinations, pairwise
 from math import inf
 

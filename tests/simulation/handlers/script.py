@@ -1,7 +1,5 @@
 """Draws a plan with handlers, which share their topics with the devices of an ordinary script."""
 
-from __future__ import annotations
-
 from tests.simulation import swarm
 from tests.simulation.handlers.program import RECEIVER
 from tests.simulation.oracle.dead_letters import PAGE

@@ -4,8 +4,6 @@ That thread waits for the replicated log in the middle of a transaction. Here ea
 greenlet, which switches to the event loop while it waits.
 """
 
-from __future__ import annotations
-
 import contextvars
 import warnings
 from concurrent.futures import Future

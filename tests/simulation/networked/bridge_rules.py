@@ -6,8 +6,6 @@ function returns the documented sentence that allows a deviation, or None. A *wr
 PUBLISH, and a *round* is the time between two moments at which the bridge was idle.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from tests.simulation.machine import Disk

@@ -4,8 +4,6 @@ A script is a few *rounds* of traffic and faults. After each the bridge has time
 Options that begin with "bridge." are those of the bridge, and "hub." has the hub's.
 """
 
-from __future__ import annotations
-
 from tests.simulation import swarm
 from tests.simulation.networked.remote import HABITS
 from tests.simulation.plan import Step

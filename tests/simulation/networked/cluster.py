@@ -1,7 +1,5 @@
 """A cluster: real nodes over one simulated NATS. A load balancer leads each client to the owner."""
 
-from __future__ import annotations
-
 from bisect import insort
 from types import SimpleNamespace
 

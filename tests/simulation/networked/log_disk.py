@@ -1,7 +1,5 @@
 """Simulates the free space on the disk of the shards' shared log."""
 
-from __future__ import annotations
-
 from broker_ext.shards.log.log_disk import LogDisk
 from storage.disk.space import DiskSpace
 from tests.simulation.loop import CURRENT

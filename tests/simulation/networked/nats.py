@@ -4,8 +4,6 @@ One server stands in for a whole NATS cluster. It never loses an acknowledged re
 any message in transit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

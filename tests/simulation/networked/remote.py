@@ -3,8 +3,6 @@
 ``HABITS`` lists the quirks of real brokers that a plan can turn on. They apply only to the bridge.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import deque

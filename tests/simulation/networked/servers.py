@@ -1,7 +1,5 @@
 """Base classes for deployments of several brokers, which can each be killed, paused or full."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from math import inf
 from typing import NamedTuple

@@ -5,8 +5,6 @@ client subscribes, unsubscribes or reconnects meanwhile, its shard sees that act
 message. A client's *home* is the shard that has its session.
 """
 
-from __future__ import annotations
-
 from tests.simulation.oracle.manual import cite
 from tests.simulation.oracle.outcomes import DeliveryOutcomes
 from tests.simulation.oracle.timeline import GRACE_S, first_free

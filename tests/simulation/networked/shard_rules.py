@@ -5,8 +5,6 @@ longer keeps messages for it, and its sessions are then reset. A *job* is a mess
 subscription. An exemption is the sentence of the manual that allows a finding.
 """
 
-from __future__ import annotations
-
 import base64
 from math import inf
 from zlib import crc32

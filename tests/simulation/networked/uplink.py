@@ -4,8 +4,6 @@ The proxy also records the traffic that ``bridge_rules.py`` needs. A *fetch* is 
 retained messages that follows a SUBSCRIBE of the bridge.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from math import inf

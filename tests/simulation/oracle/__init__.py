@@ -30,8 +30,6 @@ dead_letters    what sessions have given up
 followers   what follows a position, and the truth of each 409 and 410
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tests.simulation import known

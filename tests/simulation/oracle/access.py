@@ -1,7 +1,5 @@
 """Checks expired tokens, deleted users, the ACL of shared subscriptions, and rate limits."""
 
-from __future__ import annotations
-
 from itertools import takewhile
 from math import inf
 

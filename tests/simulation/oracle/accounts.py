@@ -1,7 +1,5 @@
 """Checks the admin API's drop counters, `sessions` and `trace` against receipts and deliveries."""
 
-from __future__ import annotations
-
 import base64
 from collections import Counter, defaultdict
 from math import inf

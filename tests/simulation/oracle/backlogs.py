@@ -4,8 +4,6 @@ A limit counts as *necessary* for a session if the upper bound of its backlog ex
 Under a limit of the whole history, backlogs that are certainly larger must be deleted first.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import cached_property
 from math import inf

@@ -1,7 +1,5 @@
 """Checks that a ``Commander`` publishes each command once, and reports its true outcome."""
 
-from __future__ import annotations
-
 from math import inf
 
 from tests.simulation.facts import Commanded, Outcome

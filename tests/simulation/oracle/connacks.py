@@ -4,8 +4,6 @@ These rules need the facts to name every restore and every loss of a store, and 
 each concerns. So a deployment opts in (``Deployment.rules``).
 """
 
-from __future__ import annotations
-
 from tests.simulation.facts import Copied
 from tests.simulation.oracle import manual
 from tests.simulation.oracle.backlogs import LIMITS

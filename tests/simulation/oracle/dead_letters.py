@@ -1,7 +1,5 @@
 """Checks that messages out of delivery attempts become dead letters, within their limits."""
 
-from __future__ import annotations
-
 from math import inf
 
 from tests.simulation.facts import CallEnded

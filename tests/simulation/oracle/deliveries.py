@@ -4,8 +4,6 @@ A delivery needs a subscription, the right QoS and free send quota, and must not
 superseded or denied. ``evidence.py`` defines the terms and times that the checks use.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Checks receipts and presence events, as read by a client that has missed no event."""
 
-from __future__ import annotations
-
 import base64
 from collections import Counter, defaultdict
 from math import inf

@@ -5,8 +5,6 @@ know exactly when the broker acts. So most changes have two times: from the firs
 effect, and from the second they *certainly* are. A time of ``inf`` means never.
 """
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_left, bisect_right
 from collections import defaultdict

@@ -4,8 +4,6 @@ A Subscription Identifier marks the messages of each feed. ``Evidence`` keeps fe
 subscriptions, because a follower may ask for old messages, and for the same message again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple

@@ -1,8 +1,6 @@
 """Checks that a follower gets each matching acknowledged message after its position, once and in
 order, or else a 409 or 410 that is true."""
 
-from __future__ import annotations
-
 from math import inf
 
 from broker_ext.wire import Disconnect

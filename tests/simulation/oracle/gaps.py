@@ -4,8 +4,6 @@ A false gap is a fault even if the manual has another reason for the missing mes
 member's Maximum Packet Size. No world damages a file.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from tests.simulation.facts import Skipped

@@ -4,8 +4,6 @@ That is the member with the most send quota or, with ``shared_order: topic``, th
 the topic in flight. Only cases in which each member's send quota is known are checked.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from tests.simulation.facts import Drained

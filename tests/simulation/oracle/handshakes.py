@@ -4,8 +4,6 @@ A delivery keeps its packet id until it is complete. After a reconnect, incomple
 resent first, in order and with DUP.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from tests.simulation.oracle import manual

@@ -1,7 +1,5 @@
 """Checks that limits are enforced, and that Quota Exceeded is sent only when a limit is reached."""
 
-from __future__ import annotations
-
 from math import inf
 
 from broker_ext.wire import Connack, Reason

@@ -1,7 +1,5 @@
 """The sentences that allow the oracle's exemptions."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """Checks the admin API's responses, and that webhooks receive their messages (P17)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 

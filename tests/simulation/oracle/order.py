@@ -1,7 +1,5 @@
 """Checks that messages first arrive in the order in which the broker accepted them (P6)."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from math import inf

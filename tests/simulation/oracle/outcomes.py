@@ -3,8 +3,6 @@
 This module reports no violations itself. The oracle's rules consult ``DeliveryOutcomes``.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

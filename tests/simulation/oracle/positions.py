@@ -4,8 +4,6 @@ A message that any follower has received has a known offset. Another message can
 before or after a position, by the order in which the messages were published.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from math import inf
 

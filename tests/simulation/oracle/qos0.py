@@ -4,8 +4,6 @@
 queued.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from tests.simulation.facts import Sent

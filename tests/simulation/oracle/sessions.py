@@ -1,7 +1,5 @@
 """Checks Session Present: a session resumes if, and only if, nothing has ended it."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from math import inf
 

@@ -1,7 +1,5 @@
 """An index of time intervals, which finds overlapping intervals without a full scan."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from itertools import accumulate
 

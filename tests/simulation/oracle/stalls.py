@@ -1,7 +1,5 @@
 """Checks that a broker without a fault answers each client within STALL_S."""
 
-from __future__ import annotations
-
 from tests.simulation.facts import Got, Trouble
 from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import first_free

@@ -3,8 +3,6 @@
 The campaigns with real processes supply these facts, by reading the store between two runs.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from math import inf
 

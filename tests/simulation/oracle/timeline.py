@@ -4,8 +4,6 @@
 oracle's deadlines run only outside such periods.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from functools import cache
 from math import inf

@@ -1,7 +1,5 @@
 """Checks that wills are published exactly when due (P9), and checks retained messages (P10)."""
 
-from __future__ import annotations
-
 from math import inf
 
 from tests.simulation.facts import TokenExpired

@@ -1,7 +1,5 @@
 """A committer on a store that fails on demand, and operations to submit."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 
 import pytest

@@ -6,8 +6,6 @@ A ``Saver`` submits one operation to each batch that it joins. ``Poison`` is an 
 which stands for a bug.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """When batches close: a real committer under simulated time, with models of its clients."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import statistics

@@ -1,7 +1,5 @@
 """Steps share one operation, but otherwise behave like an ``Advance`` each."""
 
-from __future__ import annotations
-
 import asyncio
 
 from storage.api import Acquire, Advance, AdvanceMany

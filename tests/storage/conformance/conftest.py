@@ -1,7 +1,5 @@
 """Every test of the suite runs on every backend, and every store is checked when it ends."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

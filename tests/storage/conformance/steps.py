@@ -1,7 +1,5 @@
 """Common steps of the conformance tests."""
 
-from __future__ import annotations
-
 from storage.api import LATEST, Advance, Claim, Delivery, Detach, Prune
 from tests.storage.harness import NOW_MS, A, Database, message
 

@@ -5,8 +5,6 @@ messages by offset, even if a consumer needs them. With ``is_marked``, that cons
 shows a ``Loss``: the topic and offset of the missed message.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from storage.api import Advance, BacklogOwner, Claim, Delivery, Erase, Loss

@@ -5,8 +5,6 @@
 incarnations.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 

@@ -6,8 +6,6 @@ of successive connections. ``login`` is an unverified user name, and an ``UNCLAI
 to no user yet. ``counts`` returns the number of QoS 1 and 2 subscribers of each filter.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from storage.api import (

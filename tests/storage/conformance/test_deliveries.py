@@ -6,8 +6,6 @@ consumer: ``held`` adds copies, and ``unheld`` deletes them. ``received`` and ``
 same for inbound QoS 2 packet ids. ``A`` is the consumer's incarnation.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

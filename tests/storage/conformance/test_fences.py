@@ -5,8 +5,6 @@ state, and returns its id. ``Advance`` saves progress, ``Bind`` moves a position
 generation, ``Detach`` marks a record as offline, and ``Discard`` deletes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -5,8 +5,6 @@ member without a record, and 0 for no member. The group has the incarnation ``A`
 have ``B``.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from storage.api import (

@@ -6,8 +6,6 @@ the store has searched. ``db.append`` commits one batch, and ``db.append_each`` 
 message.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from storage.api import RETAINED, Entry, HistoryRange

@@ -5,8 +5,6 @@ messages up to ``through``, or the unneeded messages from before ``before_ms``. 
 cursor.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from storage.api import Erase

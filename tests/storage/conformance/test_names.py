@@ -6,8 +6,6 @@ single byte.
 ``A`` and ``B`` are incarnations. ``counts`` returns the number of subscribers of each filter.
 """
 
-from __future__ import annotations
-
 import unicodedata
 
 import pytest

@@ -7,8 +7,6 @@ replaces the older message. ``outbox.some(n)`` enqueues n messages in the queue 
 ``outbox.dead`` creates a dead letter.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ A worker proves its claim with a credential: the message id and the claim number
 when its lease lapses, and ``Reap`` then returns the message to the queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -5,8 +5,6 @@ A worker claims messages for a limited time, the lease, and reports each message
 lease has run out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

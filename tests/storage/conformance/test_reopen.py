@@ -4,8 +4,6 @@ The identity is the database id and the generation. ``minted`` is the reason why
 a new generation, or "". ``someone`` creates the consumer "dev" with every kind of state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

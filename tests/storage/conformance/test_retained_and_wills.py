@@ -4,8 +4,6 @@ A state is a small typed value that a part of the broker keeps in the store. ``A
 incarnations of two connections.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -9,8 +9,6 @@ returns ``Pruned(floor, changed blocks, whether work is left)``, and ``db.move``
 cursor.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from storage.api import (

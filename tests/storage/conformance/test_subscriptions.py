@@ -5,8 +5,6 @@ records which retained messages a new subscription has yet to receive. ``A`` and
 incarnations.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from storage.api import (

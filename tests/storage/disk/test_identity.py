@@ -4,8 +4,6 @@ The store compares the database with its sidecar file. ``minted`` is the reason 
 generation, or "" if the generation is kept. ``boot`` counts how often the database was opened.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from dataclasses import replace

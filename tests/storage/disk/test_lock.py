@@ -1,7 +1,5 @@
 """The data directory is locked against a second store, and its files are private."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess

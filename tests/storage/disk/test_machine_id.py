@@ -1,7 +1,5 @@
 """Which machine ids count as evidence that a disk was cloned."""
 
-from __future__ import annotations
-
 import pytest
 
 from storage.disk import machine_id as module

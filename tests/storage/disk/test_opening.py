@@ -1,7 +1,5 @@
 """Opening a store refuses damaged, foreign and missing databases with a helpful error."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from pathlib import Path

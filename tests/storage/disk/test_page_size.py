@@ -1,7 +1,5 @@
 """The page size of a SQLite store: its conversion, and the operations that must keep it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

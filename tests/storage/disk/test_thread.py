@@ -1,7 +1,5 @@
 """A busy event loop pauses while the store's thread computes, and resumes when it waits for I/O."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable

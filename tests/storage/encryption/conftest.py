@@ -1,7 +1,5 @@
 """Keys, and a scratch data directory of each kind, for the encryption tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

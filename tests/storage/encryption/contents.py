@@ -1,7 +1,5 @@
 """Fills a store with secrets, and reads its contents back."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from storage.api import OWN_COPY, Advance, Claim, Delivery, Prune, Retain, StoreWill, Will

@@ -4,8 +4,6 @@ without.
 ``populate`` fills a store with every kind of data, and returns its dump.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from storage.api.errors import SealKeyMissing, SealKeyWrong, StoreUnusable

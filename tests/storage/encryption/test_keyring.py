@@ -1,7 +1,5 @@
 """Key files, key variables and the cipher. No error or repr may reveal a key."""
 
-from __future__ import annotations
-
 import base64
 import pickle
 from concurrent.futures import ThreadPoolExecutor

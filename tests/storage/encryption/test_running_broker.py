@@ -1,7 +1,5 @@
 """Encrypted stores under real broker processes and real clients."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

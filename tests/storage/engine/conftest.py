@@ -1,7 +1,5 @@
 """A data directory of each durable kind."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Deletes or corrupts single rows of a store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from storage.rows.kv import Space, WriteTxn

@@ -1,7 +1,5 @@
 """A store with many devices, and a count of its database calls."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Direct access to the files and rows of a store on disk."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from pathlib import Path

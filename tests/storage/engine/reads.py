@@ -1,7 +1,5 @@
 """Histories to read, queries, and a count of what a read costs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

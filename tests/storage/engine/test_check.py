@@ -1,7 +1,5 @@
 """``check`` reports each kind of damage. Each case corrupts one row of a healthy database."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The store with killed processes, full disks and locks held by other programs."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import subprocess

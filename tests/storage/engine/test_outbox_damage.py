@@ -1,7 +1,5 @@
 """A damaged outbox message is reported, and does not block other messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

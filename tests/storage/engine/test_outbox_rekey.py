@@ -1,7 +1,5 @@
 """Outbox messages that are written during a key rotation do not need the old key."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Literal
 

@@ -7,8 +7,6 @@ unindexed block (7) with the topic c. ``damaged`` returns the first damaged offs
 meets, or 0.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from storage.api import Advance, Claim, Delivery, Entry, Prune

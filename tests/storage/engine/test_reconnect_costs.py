@@ -1,7 +1,5 @@
 """A reconnect accesses few rows, and the record that the writer caches for it is never stale."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """An operation that is refused because of damage changes nothing, and its batch still commits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A large retained payload is stored and read once, however many sessions have it in flight."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from storage.api import Acquire, Advance, Retain

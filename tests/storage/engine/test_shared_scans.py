@@ -8,8 +8,6 @@ unindexed block (7) with the topic c. ``damaged`` returns the first damaged offs
 meets, or 0.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 

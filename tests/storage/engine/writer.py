@@ -10,8 +10,6 @@ Usage: ``writer.py KIND DIRECTORY MODE``, with one of these modes:
 The process prints only what the store has confirmed. The test compares that with the database.
 """
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import sys

@@ -1,7 +1,5 @@
 """An in-memory replicated log with network faults, and cluster nodes that share the log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A ``Host`` is a cluster node, and ``SharedLog`` replaces NATS with a log in memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

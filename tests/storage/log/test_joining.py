@@ -5,8 +5,6 @@ A replica is the store of a cluster node, which changes only by applying the clu
 for the standbys, and compares their rows with the owner's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The random workload detects each of these deliberate faults in the replicated log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

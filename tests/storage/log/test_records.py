@@ -1,7 +1,5 @@
 """The encoding of batches as log records: round trips, damage and other versions."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from enum import Enum

@@ -1,7 +1,5 @@
 """Runs store operations on a leader and its replicas."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """Fixtures that provide a scratch data directory for each kind of store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

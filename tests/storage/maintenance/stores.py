@@ -1,7 +1,5 @@
 """A store with every kind of data, and access to its files, for the maintenance tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -3,8 +3,6 @@
 ``populate`` fills a store with every kind of data, and returns its dump.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Backup, restore, migration and repair, with real broker processes, commands and clients."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -4,8 +4,6 @@ The model follows only the contract, and favours clarity over speed: every query
 messages. It shares value types with the engine, but neither its tables nor its state transitions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any

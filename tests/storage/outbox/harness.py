@@ -1,7 +1,5 @@
 """Helpers for the outbox tests: shortcuts for operations, and a dump of the stored rows."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Any, Final
 

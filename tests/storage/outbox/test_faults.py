@@ -1,7 +1,5 @@
 """While the store fails or hangs, no outbox message is lost or settled twice."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

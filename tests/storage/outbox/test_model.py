@@ -8,8 +8,6 @@ Two tests drive ``Walk.step``: a seeded walk, which must reach every outcome in 
 Hypothesis, which shrinks a failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The retry delays of the outbox, and its table of state transitions."""
 
-from __future__ import annotations
-
 import pytest
 
 from storage.api.outbox import (

@@ -1,7 +1,5 @@
 """The encoding of history blocks: round trips, size limits, rewriting and detection of damage."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Rows of consumers and wills decode to their original values, and damaged rows are refused."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """``SystemClock``: broker time ignores jumps of the wall clock, and includes a suspend."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 Unlike real shards, these brokers share no messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass

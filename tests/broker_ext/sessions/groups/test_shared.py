@@ -1,7 +1,5 @@
 """Shared subscriptions: balancing, members that leave, durability and checked resume of groups."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
