@@ -12,7 +12,7 @@ from broker_ext.admin import responses
 from broker_ext.admin.arguments import PAGE_MAX, name_of
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.event_text import event_row
-from broker_ext.admin.losses import history_full_ms
+from broker_ext.admin.forecast import history_full_ms
 from broker_ext.broker import Broker
 from broker_ext.metrics.counters import Sample
 from broker_ext.metrics.events import LEVELS, Event, clientless_source, text_of
