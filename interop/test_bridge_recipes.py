@@ -19,7 +19,6 @@ from tests.broker_ext.bridges.steps import Scripted, bridge, connected, publish
 from tests.gateway.brokers import Aedes, Nats
 from tests.gateway.devices import Logger, Meter
 from tests.gateway.uplink import HOST
-from tests.support.npm import NotInstalled
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
@@ -63,10 +62,7 @@ async def test_the_recipe_for_a_second_amqtt_durable_bridges_both_ways():
 @pytest.mark.campaign
 @pytest.mark.parametrize("kind", [Nats, Aedes])
 async def test_the_recipe_for_mosquitto_with_a_broker_without_mqtt_5(kind, tmp_path):
-    try:
-        remote = kind(tmp_path / "remote")
-    except NotInstalled as error:
-        pytest.skip(str(error))
+    remote = kind(tmp_path / "remote")
     tasks = Tasks()
     await remote.start()
     try:

@@ -16,7 +16,7 @@ from interop.support.checked_resume import publish, running
 from interop.support.postgresql import postgresql
 from interop.support.sqlite import rows
 from tests.broker_ext.access.deployment import printed
-from tests.support.npm import NotInstalled, install
+from tests.support.npm import install
 from tests.support.processes import background
 from tests.support.waiting import TIMEOUT_S, wait_until
 
@@ -123,10 +123,7 @@ class Node(Asyncio):
 
     def __init__(self, broker, stack):
         super().__init__(broker, stack)
-        try:
-            install(Path.cwd(), MQTTJS)
-        except NotInstalled as missing:
-            pytest.skip(str(missing))
+        install(Path.cwd(), MQTTJS)
 
     def command(self, text):
         return ["node", "--input-type=module", "--eval", text]

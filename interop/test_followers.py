@@ -30,7 +30,7 @@ from interop.support.checked_resume import (
     running,
 )
 from tests.broker_ext.access.deployment import Authority, client_context
-from tests.support.npm import NotInstalled, install
+from tests.support.npm import install
 from tests.support.processes import background, serving
 from tests.support.waiting import TIMEOUT_S, wait_until
 
@@ -302,10 +302,7 @@ def node_program(broker, name):
 )
 def test_a_backend_of_the_manual_survives_kills_and_ends_at_a_409(tmp_path, start, name):
     if start is node_program:
-        try:
-            install(tmp_path, MQTTJS)
-        except NotInstalled as missing:
-            pytest.skip(str(missing))
+        install(tmp_path, MQTTJS)
 
     def next_message(backend):
         return next(line for line in backend.stdout if line.startswith("sensors/")).strip()

@@ -18,7 +18,6 @@ from interop.mqtt5.device import LibraryClient, Options, Will
 from interop.mqtt5.gmqtt_device import GmqttDevice
 from interop.mqtt5.mqttjs_device import MqttjsDevice, Node
 from interop.mqtt5.paho_device import PahoDevice
-from tests.support.npm import NotInstalled
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.campaign
@@ -35,14 +34,9 @@ FEW: Final = 30
 
 
 @pytest.fixture(scope="session")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node | str]:
-    """The process that runs MQTT.js, or why there is none."""
-    try:
-        started = Node(tmp_path_factory.mktemp("mqttjs"))
-    except NotInstalled as missing:
-        yield str(missing)
-        return
-    with started:
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    """The process that runs MQTT.js."""
+    with Node(tmp_path_factory.mktemp("mqttjs")) as started:
         yield started
 
 
@@ -139,8 +133,6 @@ class Bench:
 def bench(request: pytest.FixtureRequest, brokers: Brokers) -> Iterator[Bench]:
     library, store = request.param
     node = request.getfixturevalue("node") if library == "mqttjs" else None
-    if isinstance(node, str):
-        pytest.skip(node)
     made = Bench(brokers, library, store, request.node.originalname.removeprefix("test_"), node)
     yield made
     made.close()

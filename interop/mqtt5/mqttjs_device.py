@@ -14,7 +14,7 @@ from interop.mqtt5.device import Answer, Got, LibraryClient, Options
 from tests.support.npm import install
 from tests.support.waiting import REPLY_TIMEOUT_S, wait_until
 
-MQTTJS: Final = "mqtt@5.16.0"
+MQTTJS: Final = "mqtt@5.18.1"
 SCRIPT: Final = Path(__file__).with_name("mqttjs.js")
 
 

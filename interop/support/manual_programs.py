@@ -22,7 +22,7 @@ from tests.broker_ext.access.deployment import printed
 from tests.support.amqtt_broker import DURABLE
 from tests.support.device import Device
 from tests.support.manual import PAGES, blocks
-from tests.support.npm import NotInstalled, install
+from tests.support.npm import install
 from tests.support.ports import is_listening
 from tests.support.waiting import wait_until
 
@@ -399,10 +399,7 @@ class NodeFollower(AsyncioFollower):
 
     def __init__(self, deployment):
         super().__init__(deployment)
-        try:
-            self.node = install(Path.cwd(), MQTTJS)
-        except NotInstalled as missing:
-            pytest.skip(str(missing))
+        self.node = install(Path.cwd(), MQTTJS)
 
     def text(self):
         parse = "JSON.parse(payload).celsius.toFixed()"

@@ -16,7 +16,7 @@ from tests.support.ports import free_port
 
 MOSQUITTO = shutil.which("mosquitto") or shutil.which("/usr/sbin/mosquitto")
 NATS = shutil.which("nats-server", path=Path(sys.executable).parent) or shutil.which("nats-server")
-AEDES = "aedes@1.2.0"
+AEDES = "aedes@2.2.1"
 RABBITMQ = shutil.which("rabbitmq-server")
 START_S = 300
 
@@ -154,7 +154,7 @@ class Nats(BrokerProcess):
 
 
 class Aedes(BrokerProcess):
-    """aedes, from npm. Making it raises NotInstalled. It keeps everything in memory."""
+    """aedes, from npm. It keeps everything in memory."""
 
     survives_stops = keeps_order = False
     needs_recorder = True

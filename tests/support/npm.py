@@ -5,25 +5,19 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-INSTALL_S: Final = 60.0
+import pytest
 
-
-class NotInstalled(Exception):
-    """There is no node, no npm, or npm cannot get the package; the text says which."""
+INSTALL_S: Final = 240.0
 
 
 def install(folder: Path, package: str) -> str:
-    """Install a package of npm in a folder, and return the path of node. Raises NotInstalled."""
+    """Install a package of npm in a folder, and return the path of node.
+
+    Skips the test if there is no Node.js, which `.ci/run` rules out. A failure of npm is an error.
+    """
     node, npm = shutil.which("node"), shutil.which("npm")
     if node is None or npm is None:
-        raise NotInstalled("node and npm are not installed")
-    command = [npm, "install", "--no-audit", "--no-fund", "--ignore-scripts", package]
-    try:
-        subprocess.run(
-            command, cwd=folder, check=True, capture_output=True, timeout=INSTALL_S, text=True
-        )
-    except subprocess.CalledProcessError as error:
-        raise NotInstalled(f"npm cannot install {package}: {error.stderr[-500:]}") from error
-    except subprocess.TimeoutExpired as error:
-        raise NotInstalled(f"npm does not install {package} in {INSTALL_S} s") from error
+        pytest.skip("node and npm are not installed")
+    command = [npm, "install", "--loglevel=error", "--no-audit", "--ignore-scripts", package]
+    subprocess.run(command, cwd=folder, check=True, timeout=INSTALL_S)
     return node
