@@ -13,7 +13,6 @@ import sys
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from datetime import timedelta
 from pathlib import Path
 
 import paho.mqtt.client as mqtt
@@ -125,7 +124,7 @@ def subscribe_without_identifier(protocol, *_):
     protocol._client.subscribe([(name, 1) for name in protocol._filters])
 
 
-@pytest.mark.parametrize("journal_format", [1, 2])
+@pytest.mark.parametrize("journal_format", [1, 2, 3])
 def test_a_journal_of_each_release_keeps_its_commands(port, tmp_path, caplog, journal_format):
     unpack(f"commands/{journal_format}", tmp_path)
     with broker(port), running([device := FleetDevice(1, port, qos=2)]):
@@ -206,7 +205,7 @@ def test_an_integer_or_a_uuid_is_the_same_id_as_its_text(port, key):
         assert commander.commands() == []
 
 
-@pytest.mark.parametrize("payload", [{"open": True}, 7, None])
+@pytest.mark.parametrize("payload", [{"open": object()}, None])
 def test_a_payload_of_the_wrong_type_is_named(port, payload):
     with Commander("j.db", port=port) as commander, pytest.raises(TypeError, match="payload must"):
         commander.send("dev-1", payload)
@@ -336,7 +335,7 @@ def test_a_command_does_not_wait_for_a_delayed_tcp_acknowledgement(port):
         assert client.socket().getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
-@pytest.mark.parametrize("expiry", [timedelta(hours=1), "60"])
+@pytest.mark.parametrize("expiry", [[60], True])
 def test_an_expiry_of_the_wrong_type_is_named(port, expiry):
     with Commander("j.db", port=port) as commander, pytest.raises(TypeError, match="expiry must"):
         commander.send("dev-1", "open", expiry=expiry)

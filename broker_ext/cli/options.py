@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Literal, NamedTup
 import typer
 
 from broker_ext.config.data_directory import DATA_VARIABLE, DEFAULT_DATA
+from broker_ext.values.amounts import Unit, amount
 
 if TYPE_CHECKING:  # commands load what they need when they run
     from storage.encryption.keys import Keyring
@@ -63,8 +64,6 @@ KeyEnvOption = Annotated[
 
 def duration(text: str) -> int:
     """Parse a duration such as 90d or 12h into milliseconds. The unit is required."""
-    from broker_ext.config.validation import Unit, amount  # noqa: PLC0415 - not for `--help`
-
     seconds = amount(text, Unit.SECONDS)
     if seconds is None:
         raise typer.BadParameter(f"{text!r} is not a time such as 90d or 12h")

@@ -14,10 +14,11 @@ from typing import Self
 from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 
-from broker_ext.client.connection import POLL_S, check_callback_api
+from broker_ext.client.connection import POLL_S, check_callback_api, keepalive_s
 from broker_ext.client.follower_protocol import FollowerProtocol
 from broker_ext.client.message import Message, Position
 from broker_ext.system.sockets import is_proactor, wait_in_thread
+from broker_ext.values.amounts import Duration
 from broker_ext.wire import valid_filter
 
 
@@ -33,7 +34,7 @@ class _BaseFollower:
         position: tuple[str, int] | None = None,
         previous: int = 0,
         client: Client | None = None,
-        keepalive: int = 60,
+        keepalive: Duration = 60,
     ) -> None:
         names = [filters] if isinstance(filters, str) else list(filters)
         if not names or not all(valid_filter(name.encode()) for name in names):
@@ -51,7 +52,7 @@ class _BaseFollower:
         self._following = FollowerProtocol(client, names, start, previous)
         self._connection = self._following.connection
         self._stopped = threading.Event()
-        client.connect_async(host, port, keepalive, clean_start=True)
+        client.connect_async(host, port, keepalive_s(keepalive), clean_start=True)
 
     @property
     def position(self) -> Position:
@@ -76,7 +77,7 @@ class Follower(_BaseFollower):
     client: an MQTT 5 paho client with your credentials and TLS settings, not connected. The
         follower sets its callbacks, runs its network loop and acknowledges its messages. The
         client must have ``CallbackAPIVersion.VERSION2``.
-    keepalive: the Keep Alive, in seconds.
+    keepalive: the Keep Alive, as seconds, as a text such as "1m", or as a timedelta.
 
     Entering the ``with`` block waits for the broker to accept the position. Entering and iterating
     raise GenerationChanged (409), HistoryUnavailable (410) or Refused. The follower logs any other

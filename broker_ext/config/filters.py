@@ -3,9 +3,11 @@
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, Final
 
-from broker_ext.config.validation import Unit, amount, unquoted
+from broker_ext.config.validation import unquoted
+from broker_ext.values.amounts import Unit, amount
 from broker_ext.wire import valid_filter
 
 EXPIRE_AFTER_S_MAX: Final = 10 * 365 * 86_400
@@ -37,7 +39,7 @@ def _rule(name: str, options: object) -> FilterRule:
         msg = f"filters: {name!r} takes expire_after (seconds) and keep (latest), nothing else"
         raise ValueError(msg)
     given = unquoted(options.get("expire_after", 0))
-    seconds = amount(given, Unit.SECONDS) if isinstance(given, str) else given
+    seconds = amount(given, Unit.SECONDS) if isinstance(given, str | timedelta) else given
     if (
         isinstance(seconds, bool)
         or not isinstance(seconds, int | float)

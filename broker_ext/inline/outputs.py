@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import TypedDict
 
+from broker_ext.values.amounts import Duration
 from storage.api import Entry
 
 type Output = tuple[Entry, float]
@@ -14,7 +15,7 @@ class OutputOptions(TypedDict, total=False):
 
     qos: int
     retain: bool
-    expiry: float | None
+    expiry: Duration | None
     content_type: str | None
     response_topic: str | None
     correlation_data: bytes | None

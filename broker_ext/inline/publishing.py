@@ -133,7 +133,7 @@ class LocalPublisher:
 
     # ---------------------------------------------------------------- the answers of handlers
 
-    def checked(self, topic: str, payload: bytes | str, options: OutputOptions) -> Output:
+    def checked(self, topic: str, payload: object, options: OutputOptions) -> Output:
         """Return an answer. Raises TypeError or ValueError. Any thread may call this method."""
         output = checked_answer(self._registry.settings, topic, payload, options)
         self.check_retained(output[0])

@@ -20,7 +20,8 @@ from broker_ext.config.rate_limit import PublishRate
 from broker_ext.config.settings import AdminSettings, Settings
 from broker_ext.config.shards import ShardSettings
 from broker_ext.config.sinks import BridgeSettings, SinkSettings, TlsSettings, WebhookSettings
-from broker_ext.config.validation import Unit, ValueFormat
+from broker_ext.config.validation import ValueFormat
+from broker_ext.values.amounts import Unit
 
 PAGE = Path(__file__).resolve().parents[2] / "broker_ext" / "docs" / "options.md"
 

@@ -188,11 +188,23 @@ def test_the_newest_process_runs_after_a_restart_of_the_broker(server, program, 
     assert calls == ["old", "new"]
 
 
+def test_an_object_is_published_as_json(program):
+    got = []
+    program.handler("app", "out")(got.append)
+    program.handler("answers", "in")(lambda message: message.publish("out", [2], expiry="1h"))
+    program.start_thread()
+    program.publish_blocking("out", {"n": 1})
+    program.publish_blocking("in")
+    wait_until(lambda: len(got) == 2)
+    assert [one.payload for one in got] == [b'{"n":1}', b"[2]"]
+    assert {one.content_type for one in got} == {"application/json"}
+
+
 def test_mistakes_of_a_script_say_what_works(program):
     with pytest.raises(RuntimeError, match=r"publish_blocking\(\), without asyncio.run"):
         asyncio.run(program.publish("a"))
-    with pytest.raises(TypeError, match="expiry must be a number of seconds"):
-        program.publish_blocking("a", expiry="1h")
+    with pytest.raises(TypeError, match="expiry must be seconds"):
+        program.publish_blocking("a", expiry=[1])
 
 
 async def test_a_program_follows_a_broker_that_restarts_with_another_directory(server, tmp_path):

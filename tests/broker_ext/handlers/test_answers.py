@@ -209,7 +209,7 @@ async def test_an_answer_has_its_options(broker):
     [
         (("a/#",), {}, ValueError),
         (("$SYS/a",), {}, ValueError),
-        (("a", 5), {}, TypeError),
+        (("a", None), {}, TypeError),
         (("a",), {"qos": 3}, ValueError),
         (("a",), {"wait": False}, TypeError),
     ],

@@ -39,7 +39,7 @@ async def test_an_invalid_message_is_refused_and_not_published(tmp_path):
         (ValueError, {"payload": bytes(17 << 20)}),
         (ValueError, {"user_properties": [("a", "b")] * 5000}),
         (TypeError, {"user_properties": {"a": 1}}),
-        (TypeError, {"payload": 21}),
+        (TypeError, {"payload": None}),
         (TypeError, {"topic": b"a"}),
     ]
     async with running(tmp_path) as broker:

@@ -1,0 +1,1 @@
+"""Tests of times, sizes and the payloads that a program publishes."""
