@@ -188,6 +188,7 @@ def test_the_newest_process_runs_after_a_restart_of_the_broker(server, program, 
     assert calls == ["old", "new"]
 
 
+@pytest.mark.usefixtures("server")
 def test_an_object_is_published_as_json(program):
     got = []
     program.handler("app", "out")(got.append)
