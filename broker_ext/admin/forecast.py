@@ -16,7 +16,7 @@ from broker_ext.broker import Broker
 from broker_ext.config.settings import Settings
 from broker_ext.retention.history_limit import NAMES_BYTES
 from broker_ext.retention.urgent_sessions import DAY_MS, NEAR, BacklogSize
-from storage.api import LogState
+from storage.api import LogState, LossKind
 from storage.api.errors import RecordDamaged
 
 FORECAST_MS_MAX: Final = 365 * DAY_MS
@@ -82,7 +82,7 @@ async def forecast(broker: Broker) -> Forecast:
     backlogs = await broker.retention.urgent() | broker.retention.urgency.groups
     counted_ms = broker.retention.urgency.counted_ms
     for loss in takewhile(lambda loss: loss.at_ms > counted_ms, reversed(broker.losses.recent)):
-        if loss.kind != "dropped":  # the backlog was lost after it was counted
+        if loss.kind != LossKind.DROPPED:  # the backlog was lost after it was counted
             backlogs.pop(loss.client_id, None)
     largest = max(backlogs, key=lambda name: backlogs[name].bytes, default=b"")
     usage = {name: session_usage(broker.settings, backlog) for name, backlog in backlogs.items()}

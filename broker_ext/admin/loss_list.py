@@ -15,23 +15,24 @@ from typing import Final
 
 from broker_ext.admin.responses import LossRow
 from broker_ext.retention.urgent_sessions import DAY_MS
+from storage.api import LossKind, LossReason
 
 RECENT_MAX: Final = 20
 """How many of the newest losses are listed, apart from those of the kinds in ROUTINE."""
-ROUTINE: Final = ("forgotten", "dropped")
+ROUTINE: Final = (LossKind.FORGOTTEN, LossKind.DROPPED)
 ROUTINE_MAX: Final = 10
 """How many of the newest losses of each of these kinds are listed, and how many large deletions."""
 
-_CAUSES: Final = {
-    "clean-start": "a client connected with this id and a clean start",
-    "session-ended": "the session ended with its connection",
-    "deleted": "an operator deleted the backlog",
-    "unsubscribed": "the subscription was removed",
-    "last-member-left": "the last member left the group",
-    "expired": "the session expired",
-    "session-expired": "the session expired",
-    "parked": "the messages were parked until their deadline",
-    "denial_grace": "the ACL denied a subscription for longer than denial_grace",
+_CAUSES: Final[dict[str, str]] = {
+    LossReason.CLEAN_START: "a client connected with this id and a clean start",
+    LossReason.ENDED_WITH_CONNECTION: "the session ended with its connection",
+    LossReason.DELETED: "an operator deleted the backlog",
+    LossReason.UNSUBSCRIBED: "the subscription was removed",
+    LossReason.LAST_MEMBER_LEFT: "the last member left the group",
+    LossReason.EXPIRED: "the session expired",
+    LossReason.EXPIRED_AT_CONNECT: "the session expired",
+    LossReason.PARKED: "the messages were parked until their deadline",
+    LossReason.DENIAL_GRACE: "the ACL denied a subscription for longer than denial_grace",
     "forbidden": "the ACL denied queued messages",
     "queue_full": "its queue in memory was full",
     "too_large": "messages exceeded its Maximum Packet Size",

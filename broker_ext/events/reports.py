@@ -34,6 +34,8 @@ from storage.api import (
     Detach,
     Discard,
     DropState,
+    LossKind,
+    LossReason,
     Snapshot,
     StateKind,
     Subscribe,
@@ -56,7 +58,6 @@ from storage.api.reports import (
 )
 from storage.system.tasks import Tasks
 
-NO_CONNACK: Final = "no connack"
 """The reason for ending a connection, and the session that it created, if its CONNECT fails."""
 
 log = logging.getLogger("amqtt_durable.receipts")
@@ -179,7 +180,7 @@ class Reports:
                     self._mark_restored()
             elif stored.consumer.generation != state.generation:
                 if publishes_gap:
-                    self._publisher.gap(b"", "generation-changed")
+                    self._publisher.gap(b"", LossReason.GENERATION_CHANGED)
                 self._mark_restored()
                 committer.submit(Bind(stored.consumer.id, _INCARNATION, state.head))
 
@@ -263,12 +264,11 @@ class Reports:
 
     def _session_deleted(self, report: SessionDeleted) -> None:
         kind, code, reason, at_ms, *_ = report.cause
-        if not self._has_events or reason == NO_CONNACK:  # the client never saw this session
+        if not self._has_events or reason == LossReason.NO_CONNACK:
             return
-        if kind == "expired":
-            reason = kind  # whether the timer or a CONNECT has found it
-        else:
-            kind = "reset" if code else "ended"
+        event = "reset" if code else "ended"
+        if kind == LossKind.EXPIRED:
+            event, reason = "expired", LossReason.EXPIRED  # whether the timer or a CONNECT found it
         fields: dict[str, object] = {
             "client_id": text_of(report.client_id),
             "user": text_of(report.user.strip(b"\0")),
@@ -276,7 +276,7 @@ class Reports:
             "reason": reason,
             "messages": report.messages,
         }
-        self._publisher.add(kind, report.client_id, fields, at_ms=at_ms)
+        self._publisher.add(event, report.client_id, fields, at_ms=at_ms)
 
     def _close(self, backlogs: Sequence[Snapshot]) -> None:
         """Queue dropped backlogs, once the router stores no more messages for them.

@@ -13,7 +13,7 @@ from broker_ext.history.losses import Losses
 from broker_ext.metrics.events import text_of
 from broker_ext.routing.private_copies import PRIVATE
 from broker_ext.routing.router import Router
-from storage.api import GROUP, LostBacklog, is_client_or_handler
+from storage.api import GROUP, LossKind, LostBacklog, is_client_or_handler
 from storage.api.reports import BRIDGE
 
 CLEAN_SESSIONS: Final = b"$clean-sessions"
@@ -107,5 +107,7 @@ class EventService:
             return
         if name.startswith(GROUP):
             name = self._groups.name_of(name)
-        if lost.kind == "skipped" and (is_client_or_handler(name) or name.startswith(BRIDGE)):
+        if lost.kind == LossKind.SKIPPED and (
+            is_client_or_handler(name) or name.startswith(BRIDGE)
+        ):
             self.publisher.gap(name, lost.reason, lost.messages)

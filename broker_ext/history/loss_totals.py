@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from storage.api import LOSSES_MAX, LostBacklog
+from storage.api import LOSSES_MAX, LossKind, LostBacklog
 
 PERIOD_MS: Final = 3_600_000
 """The longest interval between two stored totals. A total without new drops ends after as long."""
@@ -46,7 +46,7 @@ class LossTotals:
         self._store = store
         self._totals: dict[tuple[bytes, str], _Total] = {}
 
-    def add(self, name: bytes, now_ms: int, kind: str, reason: str, messages: int) -> None:
+    def add(self, name: bytes, now_ms: int, kind: LossKind, reason: str, messages: int) -> None:
         """Add dropped messages. ``kind`` and ``reason`` are those of ``LostBacklog``."""
         if (total := self._totals.get((name, reason))) is not None:
             total.messages += messages
@@ -54,7 +54,7 @@ class LossTotals:
             return
         if len(self._totals) >= LOSSES_MAX:
             self._flush(self._totals.pop(next(iter(self._totals))), now_ms)
-        code = 410 if kind == "skipped" else 0
+        code = 410 if kind == LossKind.SKIPPED else 0
         first = LostBacklog(name, now_ms, kind, code, reason, 0, 0, messages)
         self._totals[name, reason] = _Total(first, now_ms)
         self._store(first)

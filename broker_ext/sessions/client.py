@@ -17,7 +17,7 @@ from broker_ext.metrics.problems import ClientProblems
 from broker_ext.routing.router import Router
 from broker_ext.sessions.fingerprints import Fingerprints
 from broker_ext.sessions.peer import FENCED, CloseReason, ConnectRequest, reset_by
-from storage.api import is_client_or_handler
+from storage.api import LossReason, is_client_or_handler
 from storage.api.epochs import MessageIds
 from storage.api.errors import ResumeHistoryUnavailable
 
@@ -125,6 +125,6 @@ class Client:
     def reset(self, error: ResumeHistoryUnavailable) -> None:
         """Delete the session and close the connection, because a needed message is lost (410)."""
         if self.state is not ENDED:
-            finding = Finding(Verdict.RESET, "history-unavailable", error)
+            finding = Finding(Verdict.RESET, LossReason.HISTORY_UNAVAILABLE, error)
             self.peer.finish(reset_by(finding))
             self.parts.losses.reset(self.id, finding)

@@ -8,11 +8,10 @@ from collections.abc import Awaitable
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from broker_ext.events.reports import NO_CONNACK
 from broker_ext.history.resume import Finding, reason_string_of
 from broker_ext.sessions.backoff import Downtime
 from broker_ext.wire import NO_REASON_STRING, Connect, Reason, ReasonString
-from storage.api import Cause, Entry
+from storage.api import Cause, Entry, LossKind, LossReason
 
 if TYPE_CHECKING:
     from broker_ext.sessions.session import Session
@@ -76,8 +75,9 @@ class CloseReason(NamedTuple):
         if self.finding is not None:
             return self.finding.cause(now_ms)
         if self.resets:
-            return Cause("forgotten", 410, "deleted", now_ms)
-        return Cause("forgotten", 0, "session-ended" if self.was_accepted else NO_CONNACK, now_ms)
+            return Cause(LossKind.FORGOTTEN, 410, LossReason.DELETED, now_ms)
+        reason = LossReason.ENDED_WITH_CONNECTION if self.was_accepted else LossReason.NO_CONNACK
+        return Cause(LossKind.FORGOTTEN, 0, reason, now_ms)
 
 
 DISCONNECTED: Final = CloseReason(CloseKind.DISCONNECT, publish_will=False)

@@ -8,7 +8,16 @@ from broker_ext.config.sinks import SinkSettings
 from broker_ext.history.arrival import arrived_ms
 from broker_ext.history.record import Record, acquire
 from broker_ext.routing.router import Router
-from storage.api import INCARNATION_BYTES, Acquired, Advance, Cause, Entry, Outcome
+from storage.api import (
+    INCARNATION_BYTES,
+    Acquired,
+    Advance,
+    Cause,
+    Entry,
+    LossKind,
+    LossReason,
+    Outcome,
+)
 from storage.api.outbox import Enqueue
 
 
@@ -41,7 +50,9 @@ class SinkRecord(Record):
         """
         self.incarnation = os.urandom(INCARNATION_BYTES)
         owner = client_id, self.incarnation, client_id
-        why = reset or Cause("expired", 0, "expired", 0)  # a removed sink may be back too late
+        why = reset or Cause(
+            LossKind.EXPIRED, 0, LossReason.EXPIRED, 0
+        )  # a removed sink may be back too late
         return await acquire(self._router, *owner, clean=reset is not None, why=why)
 
     def collect(self) -> None:

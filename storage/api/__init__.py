@@ -5,6 +5,7 @@
 
 # ruff: noqa: F403
 from storage.api.entry import *
+from storage.api.losses import *
 from storage.api.notices import *
 from storage.api.operations import *
 from storage.api.outcome import *

@@ -7,6 +7,7 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 from storage.api.entry import RETAINED, Entry
+from storage.api.losses import LossKind
 from storage.api.notices import NO_NOTICE, Notice
 
 INCARNATION_BYTES: Final = 16
@@ -450,7 +451,7 @@ class Cause(NamedTuple):
         range.
     """
 
-    kind: str
+    kind: LossKind
     code: int
     reason: str
     at_ms: int
@@ -474,14 +475,14 @@ limit."""
 EXTENDED_MAX: Final = 256
 """How many of the newest unrequested losses are searched for a loss that a new loss continues."""
 LOST_IN_FLIGHT_MAX: Final = 128
+_REQUESTED_KINDS: Final = frozenset({LossKind.FORGOTTEN, LossKind.DROPPED})
 
 
 class LostBacklog(NamedTuple):
     """Messages that a consumer will never receive.
 
-    kind: "reset", "skipped", "expired", "forgotten", "denied", or "dropped" for single messages.
     code: 409, 410 or 0.
-    reason: a stable name, such as that of the limit that was exceeded.
+    reason: a ``LossReason``, or another stable name, such as that of a limit.
     after: the loss begins above this offset.
     through: the loss ends with this offset.
     messages: how many messages were lost; 0 means none, or that it is not known.
@@ -495,7 +496,7 @@ class LostBacklog(NamedTuple):
 
     client_id: bytes
     at_ms: int
-    kind: str
+    kind: LossKind
     code: int
     reason: str
     after: int
@@ -527,7 +528,7 @@ class LostBacklog(NamedTuple):
         """Return whether the same limit has deleted more since ``earlier``, while the consumer has
         not advanced."""
         is_alike = (self.client_id, self.reason) == (earlier.client_id, earlier.reason)
-        return is_alike and self.after == earlier.after and earlier.kind == "skipped"
+        return is_alike and self.after == earlier.after and earlier.kind == LossKind.SKIPPED
 
     def plus(self, later: LostBacklog) -> LostBacklog:
         """Return this loss merged with a later loss that continues it."""
@@ -537,4 +538,4 @@ class LostBacklog(NamedTuple):
     def is_requested(self) -> bool:
         """Whether the loss follows from what a client or an operator asked for, such as a clean
         start, a session in memory or an ACL rule. Such a loss can be routine."""
-        return self.kind in {"forgotten", "dropped"}
+        return self.kind in _REQUESTED_KINDS

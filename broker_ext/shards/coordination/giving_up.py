@@ -14,12 +14,13 @@ import logging
 from typing import Final
 
 from broker_ext.shards.coordination.heartbeats import ShardWatch
-from broker_ext.shards.coordination.skipped_records import GIVEN_UP, tell_receipts_missing
+from broker_ext.shards.coordination.skipped_records import tell_receipts_missing
 from broker_ext.shards.log.reader import SharedLogReader
 from broker_ext.shards.log.records import RecordContents
 from broker_ext.shards.log.stream import SharedStream, SharedStreamState
 from broker_ext.shards.messages.effects import RecordEffects
 from broker_ext.shards.messages.group_assignment import without_connections
+from storage.api import LossReason
 
 FILLING_SHARE: Final = 0.25
 """When the log is this full, other shards start cleaning up after a shard that is down.
@@ -64,7 +65,7 @@ class AbsentShards:
         """Stop keeping the log for a shard. Raises StoreUnavailable."""
         await self._stream.mark_given_up(shard, is_given_up=True)
         self._watch.given_up |= {shard}
-        tell_receipts_missing(self._effects.broker, shard, GIVEN_UP)
+        tell_receipts_missing(self._effects.broker, shard, LossReason.SHARD_GIVEN_UP)
 
     async def free_log(self, state: SharedStreamState) -> None:
         """Free the log space that failed shards occupy. Raises StoreUnavailable.

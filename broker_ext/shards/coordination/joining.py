@@ -22,8 +22,6 @@ from broker_ext.history.resume import Finding, Verdict
 from broker_ext.shards.coordination.heartbeats import HEARTBEAT_S
 from broker_ext.shards.coordination.member import LogMember
 from broker_ext.shards.coordination.skipped_records import (
-    GIVEN_UP,
-    RESTORED,
     record_own_losses,
     tell_receipts_missing,
 )
@@ -33,7 +31,7 @@ from broker_ext.shards.log.records import HEADER_BYTES
 from broker_ext.shards.log.states import LogPosition
 from broker_ext.shards.log.stream import RESTORE_IT
 from broker_ext.shards.messages.group_assignment import Memberships
-from storage.api import is_client_or_handler
+from storage.api import LossReason, is_client_or_handler
 from storage.api.errors import ResumeHistoryUnavailable, StoreUnavailable
 
 log = logging.getLogger("amqtt_durable.shards")
@@ -168,7 +166,9 @@ class LogJoining:
     async def _reset_sessions(self) -> None:
         broker = self._member.broker
         at = self._member.reader.at
-        finding = Finding(Verdict.RESET, GIVEN_UP, ResumeHistoryUnavailable(at, at + 1))
+        finding = Finding(
+            Verdict.RESET, LossReason.SHARD_GIVEN_UP, ResumeHistoryUnavailable(at, at + 1)
+        )
         after = None
         while page := await broker.store.consumers(after):
             after = page[-1].client_id
@@ -201,7 +201,7 @@ class LogJoining:
         member = self._member
         table = member.effects.table
         table.replace(memberships)
-        reason = GIVEN_UP if member.was_given_up else RESTORED
+        reason = LossReason.SHARD_GIVEN_UP if member.was_given_up else LossReason.SHARD_RESTORED
         # ``joined`` has a bit for each shard that has written to this log. The bits start over when
         # all other shards are restored, so a given-up shard cannot rely on its bit.
         if member.was_given_up or position.joined >> member.index & 1:

@@ -27,12 +27,13 @@ from broker_ext.shards.coordination.heartbeats import HEARTBEAT_S, SILENT_S, Sha
 from broker_ext.shards.coordination.joining import LogJoining, until_answered
 from broker_ext.shards.coordination.log_monitor import LogMonitor
 from broker_ext.shards.coordination.member import LogMember
-from broker_ext.shards.coordination.skipped_records import RESTORED, tell_receipts_missing
+from broker_ext.shards.coordination.skipped_records import tell_receipts_missing
 from broker_ext.shards.coordination.trimming import LogTrimmer
 from broker_ext.shards.log.reader import LogGap
 from broker_ext.shards.maintenance.scrubbing import scrub
 from broker_ext.shards.messages.bypass import Bypass
 from broker_ext.shards.messages.effects import RecordEffects
+from storage.api import LossReason
 from storage.api.errors import StoreUnavailable
 from storage.system.tasks import Tasks, spawn
 
@@ -93,7 +94,7 @@ class ShardLifecycle:
             await self._joining.rejoin(gap)
         else:
             if member.is_restored:  # subscriptions made after the backup are missing
-                tell_receipts_missing(member.broker, member.index, RESTORED)
+                tell_receipts_missing(member.broker, member.index, LossReason.SHARD_RESTORED)
         member.generation = member.broker.opened.log.generation
         member.reader.may_use_reserve = bool(self._not_joined())
         self._tasks.spawn(self._read())

@@ -6,15 +6,11 @@ sinks and bridges and serves all followers, so these also have a gap if shard 0 
 """
 
 from collections.abc import Iterable
-from typing import Final
 
 from broker_ext.broker import Broker
 from broker_ext.history.followers import records_of
-from storage.api import SINK_PREFIX, LostBacklog
+from storage.api import SINK_PREFIX, LossKind, LostBacklog
 from storage.api.reports import BRIDGE
-
-GIVEN_UP: Final = "shard-given-up"
-RESTORED: Final = "shard-restored"
 
 
 def record_losses(broker: Broker, names: Iterable[bytes], reason: str) -> None:
@@ -22,7 +18,9 @@ def record_losses(broker: Broker, names: Iterable[bytes], reason: str) -> None:
     for name in names:
         broker.metrics.gaps += 1
         broker.events.add("skipped", name, why=f"{reason}: its messages on that shard may be lost")
-        broker.losses.record(LostBacklog(name, broker.clock.now_ms(), "skipped", 410, reason, 0, 0))
+        broker.losses.record(
+            LostBacklog(name, broker.clock.now_ms(), LossKind.SKIPPED, 410, reason, 0, 0)
+        )
 
 
 async def record_own_losses(broker: Broker, groups: Iterable[bytes], reason: str) -> None:

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from broker_ext.broker import Broker
-from broker_ext.shards.coordination.skipped_records import GIVEN_UP, record_losses
+from broker_ext.shards.coordination.skipped_records import record_losses
 from broker_ext.shards.log.records import RecordCodec, RecordContents, RecordHeader, RetainedLimits
 from broker_ext.shards.log.writer import SharedLogWriter
 from broker_ext.shards.messages.delivery import LogDelivery
@@ -28,7 +28,7 @@ from broker_ext.shards.messages.group_assignment import MembershipTable
 from broker_ext.shards.messages.groups import ShardGroups
 from broker_ext.shards.messages.outgoing import OutgoingRows
 from broker_ext.shards.messages.polls import Polls
-from storage.api import RETAINED, Advance, Outcome
+from storage.api import RETAINED, Advance, LossReason, Outcome
 
 log = logging.getLogger("amqtt_durable.shards")
 
@@ -133,7 +133,7 @@ class RecordEffects:
             self.limit_retained(self.retained_limits | {header.shard: limit})
         # The loss is recorded only once: a second record about the same shard finds no groups.
         for shard in contents.given_up if is_own else ():
-            record_losses(self.broker, self.table.groups_of(shard), GIVEN_UP)
+            record_losses(self.broker, self.table.groups_of(shard), LossReason.SHARD_GIVEN_UP)
         if contents.starts or contents.memberships or contents.silent or contents.given_up:
             changed = self.table.apply(header.shard, contents)
         if contents.polled or contents.answers:

@@ -8,7 +8,7 @@ checked against each deleted entry.
 from functools import cached_property
 from typing import NamedTuple
 
-from storage.api import SINK_PREFIX, ConsumerKind, LostBacklog, Subscription
+from storage.api import SINK_PREFIX, ConsumerKind, LossKind, LostBacklog, Subscription
 from storage.api.errors import RecordDamaged
 from storage.engine.consumers.journal import Journal
 from storage.engine.consumers.records import progress_of, records, subscriptions_of
@@ -91,7 +91,7 @@ class SinkLosses:
             positions = fresh | superseded if one.client_id.startswith(SINK_PREFIX) else fresh
             if offsets := [block.offsets[at] for at in positions if one.needs(block, at)]:
                 filters = tuple((sub.filter, sub.from_offset) for sub in one.subscriptions.values())
-                cause = one.client_id, now_ms, "skipped", 410, limit
+                cause = one.client_id, now_ms, LossKind.SKIPPED, 410, limit
                 lost = LostBacklog(*cause, one.position, max(offsets), len(offsets), filters)
                 earlier = self.lost.get(one.client_id)
                 self.lost[one.client_id] = lost if earlier is None else earlier.plus(lost)

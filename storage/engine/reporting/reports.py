@@ -19,6 +19,8 @@ from storage.api import (
     Claim,
     DroppedBacklog,
     Entry,
+    LossKind,
+    LossReason,
     Snapshot,
     Subscription,
     is_client_or_handler,
@@ -50,7 +52,7 @@ from storage.rows.names import key_of, subscription_key
 from storage.rows.records import ConsumerRow, encode_subscription, indexes
 from storage.topics.filters import overlap
 
-_DELETION_REASONS: Final = {"reset": "session_reset", "expired": "session_expired"}
+_DELETION_REASONS: Final = {LossKind.RESET: "session_reset", LossKind.EXPIRED: "session_expired"}
 
 
 def consumer_deleted(
@@ -76,7 +78,7 @@ def consumer_deleted(
     is_notice = record.notice.is_reset and not (subs or progress.claims)
     if not name or is_notice or record.client_id.startswith(DROPPED_PREFIX):
         return
-    why = why or Cause("expired", 0, "session-expired", writer.counters.seen_ms)
+    why = why or Cause(LossKind.EXPIRED, 0, LossReason.EXPIRED_AT_CONNECT, writer.counters.seen_ms)
     if is_client_or_handler(record.client_id):
         store_report(txn, writer, SessionDeleted(name, record.user, why, messages))
     filters = receipt_filters(txn)
