@@ -9,8 +9,9 @@ The same choice merges the lists of shards.
 """
 
 import heapq
-from collections.abc import Iterable
-from operator import itemgetter
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from operator import attrgetter
 from typing import Final
 
 from broker_ext.admin.responses import LossRow
@@ -49,34 +50,65 @@ def cause_text(kind: str, code: int, reason: str) -> str:
     return _CAUSES.get(reason) or (f"{kind}: {code} {reason}" if code else f"{kind}: {reason}")
 
 
-def listed(rows: Iterable[LossRow]) -> list[LossRow]:
+@dataclass(slots=True)
+class Candidate:
+    """What the choice needs to know of a loss. Of thousands, only the listed ones become rows.
+
+    name: identifies the subscriber.
+    messages, times: the totals of this loss and its repetitions.
+    describe: returns the row of the loss alone.
+    """
+
+    name: str | bytes
+    at_ms: int
+    kind: str
+    reason: str
+    messages: int
+    times: int
+    describe: Callable[[], LossRow]
+
+    @classmethod
+    def of_row(cls, row: LossRow) -> Candidate:
+        """Return the candidate for a row that a shard has listed."""
+        about = row["client_id"], row["at_ms"], row["kind"], row["reason"], row["messages"]
+        return cls(*about, row.get("times", 1), row.copy)
+
+    def row(self) -> LossRow:
+        """Return the row of the loss with its repetitions."""
+        row = self.describe()
+        row["messages"] = self.messages
+        if self.kind == LossKind.FORGOTTEN and self.times > 1:
+            row["times"] = self.times
+        return row
+
+
+def listed(losses: Iterable[Candidate]) -> list[LossRow]:
     """Return the rows to list, newest first."""
-    merged = merge_repeated(rows)
-    chosen = [one for one in merged if one["kind"] not in ROUTINE][:RECENT_MAX]
-    chosen += [one for one in merged if one["kind"] == "dropped"][:ROUTINE_MAX]
-    if deletions := [one for one in merged if one["kind"] == "forgotten"]:
-        since_ms = deletions[0]["at_ms"] - DAY_MS
-        others = (one for one in deletions[ROUTINE_MAX:] if one["at_ms"] > since_ms)
+    merged = merge_repeated(losses)
+    chosen = [one for one in merged if one.kind not in ROUTINE][:RECENT_MAX]
+    chosen += [one for one in merged if one.kind == LossKind.DROPPED][:ROUTINE_MAX]
+    if deletions := [one for one in merged if one.kind == LossKind.FORGOTTEN]:
+        since_ms = deletions[0].at_ms - DAY_MS
+        others = (one for one in deletions[ROUTINE_MAX:] if one.at_ms > since_ms)
         chosen += deletions[:ROUTINE_MAX] + heapq.nlargest(ROUTINE_MAX, others, key=_average)
-    return sorted(chosen, key=itemgetter("at_ms"), reverse=True)
+    return [one.row() for one in sorted(chosen, key=attrgetter("at_ms"), reverse=True)]
 
 
-def merge_repeated(rows: Iterable[LossRow]) -> list[LossRow]:
-    """Sort losses, newest first, and merge those of a day that only repeat each other."""
-    merged: list[LossRow] = []
-    newest: dict[tuple[str, str], LossRow] = {}
-    for row in sorted(rows, key=itemgetter("at_ms"), reverse=True):
-        key = row["client_id"], row["reason"]
-        if (later := newest.get(key)) is not None and later["at_ms"] - row["at_ms"] < DAY_MS:
-            later["messages"] += row["messages"]
-            if row["kind"] == "forgotten":
-                later["times"] = later.get("times", 1) + row.get("times", 1)
+def merge_repeated(losses: Iterable[Candidate]) -> list[Candidate]:
+    """Sort losses, newest first, and add those of a day that only repeat a loss to that loss."""
+    merged: list[Candidate] = []
+    newest: dict[tuple[str | bytes, str], Candidate] = {}
+    for loss in sorted(losses, key=attrgetter("at_ms"), reverse=True):
+        key = loss.name, loss.reason
+        if (later := newest.get(key)) is not None and later.at_ms - loss.at_ms < DAY_MS:
+            later.messages += loss.messages
+            later.times += loss.times
             continue
-        merged.append(row.copy())
-        if row["kind"] in ROUTINE or row["reason"].startswith("max_dead_"):
-            newest[key] = merged[-1]
+        merged.append(loss)
+        if loss.kind in ROUTINE or loss.reason.startswith("max_dead_"):
+            newest[key] = loss
     return merged
 
 
-def _average(row: LossRow) -> float:
-    return row["messages"] / row.get("times", 1)
+def _average(loss: Candidate) -> float:
+    return loss.messages / loss.times

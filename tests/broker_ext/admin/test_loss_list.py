@@ -5,12 +5,13 @@ import logging
 
 import pytest
 
-from broker_ext.admin.loss_list import RECENT_MAX, ROUTINE_MAX, listed
+from broker_ext.admin.loss_list import RECENT_MAX, ROUTINE_MAX, Candidate, listed
 from broker_ext.admin.losses import losses
 from broker_ext.admin.outbox import outbox_reissue
 from broker_ext.history.loss_totals import PERIOD_MS, LossTotals
 from broker_ext.retention.urgent_sessions import DAY_MS
 from broker_ext.wire import Properties, Property, Puback, Reason, Unsubscribe
+from storage.api import LossKind, LostBacklog
 from storage.api.outbox import SESSIONS
 from tests.broker_ext.admin.control_socket import command, controlled
 from tests.broker_ext.admin.dashboard import opened
@@ -113,7 +114,8 @@ def test_the_lists_of_shards_merge_by_the_same_rules():
 
     old = [row("reset", 1, "reset"), row("stale", 2, messages=99), row("big", DAY_MS, messages=50)]
     busy = [[row(f"{shard}-{n}", DAY_MS + 10 + n) for n in range(50)] for shard in range(3)]
-    merged = listed(one for shard in (old, *busy) for one in listed(shard))
+    rows = [one for shard in (old, *busy) for one in listed(map(Candidate.of_row, shard))]
+    merged = listed(map(Candidate.of_row, rows))
     assert [one["client_id"] for one in merged[-2:]] == ["big", "reset"]
     assert len(merged) == 2 * ROUTINE_MAX + 1
 
@@ -234,3 +236,13 @@ async def test_the_acl_drops_a_queued_backlog_as_a_loss_but_not_live_messages(
     await client.publishes(1)
     assert await dropped(broker) == {"forbidden": 4}
     await assert_listed(broker, ("meter", 3, "forbidden"))
+
+
+async def test_only_the_listed_losses_are_described(durable_broker, monkeypatch):
+    core, described = durable_broker.core, []
+    monkeypatch.setattr("broker_ext.admin.losses.cause_text", lambda *why: described.append(why))
+    for n in range(500):
+        kind = (LossKind.RESET, LossKind.FORGOTTEN)[n % 2]
+        core.losses.record(LostBacklog(b"%d" % n, core.clock.now_ms(), kind, 0, "test", 0, 0, 1))
+    listed_rows = (await losses(core))["recent"]
+    assert len(described) == len(listed_rows) == RECENT_MAX + 2 * ROUTINE_MAX
