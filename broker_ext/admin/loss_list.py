@@ -51,7 +51,7 @@ def cause_text(kind: str, code: int, reason: str) -> str:
 
 
 @dataclass(slots=True)
-class Candidate:
+class LossCandidate:
     """What the choice needs to know of a loss. Of thousands, only the listed ones become rows.
 
     name: identifies the subscriber.
@@ -68,7 +68,7 @@ class Candidate:
     describe: Callable[[], LossRow]
 
     @classmethod
-    def of_row(cls, row: LossRow) -> Candidate:
+    def of_row(cls, row: LossRow) -> LossCandidate:
         """Return the candidate for a row that a shard has listed."""
         about = row["client_id"], row["at_ms"], row["kind"], row["reason"], row["messages"]
         return cls(*about, row.get("times", 1), row.copy)
@@ -82,7 +82,7 @@ class Candidate:
         return row
 
 
-def listed(losses: Iterable[Candidate]) -> list[LossRow]:
+def listed(losses: Iterable[LossCandidate]) -> list[LossRow]:
     """Return the rows to list, newest first."""
     merged = merge_repeated(losses)
     chosen = [one for one in merged if one.kind not in ROUTINE][:RECENT_MAX]
@@ -94,10 +94,10 @@ def listed(losses: Iterable[Candidate]) -> list[LossRow]:
     return [one.row() for one in sorted(chosen, key=attrgetter("at_ms"), reverse=True)]
 
 
-def merge_repeated(losses: Iterable[Candidate]) -> list[Candidate]:
+def merge_repeated(losses: Iterable[LossCandidate]) -> list[LossCandidate]:
     """Sort losses, newest first, and add those of a day that only repeat a loss to that loss."""
-    merged: list[Candidate] = []
-    newest: dict[tuple[str | bytes, str], Candidate] = {}
+    merged: list[LossCandidate] = []
+    newest: dict[tuple[str | bytes, str], LossCandidate] = {}
     for loss in sorted(losses, key=attrgetter("at_ms"), reverse=True):
         key = loss.name, loss.reason
         if (later := newest.get(key)) is not None and later.at_ms - loss.at_ms < DAY_MS:
@@ -110,5 +110,5 @@ def merge_repeated(losses: Iterable[Candidate]) -> list[Candidate]:
     return merged
 
 
-def _average(loss: Candidate) -> float:
+def _average(loss: LossCandidate) -> float:
     return loss.messages / loss.times

@@ -4,8 +4,12 @@ A full queue or a denied topic can drop thousands of messages a second, for days
 would wear the disk, and evict all other losses. So only the first drop is stored at once. Further
 drops are added up, and their total is stored at intervals that double, up to PERIOD_MS. A crash
 therefore loses a part of the number, but not the loss.
+
+While LOSSES_MAX totals are growing, the drops of further subscribers are added up under the name
+OTHERS. If they evicted a total instead, the next drop of each subscriber would be its first again.
 """
 
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -14,6 +18,9 @@ from storage.api import LOSSES_MAX, LossKind, LostBacklog
 
 PERIOD_MS: Final = 3_600_000
 """The longest interval between two stored totals. A total without new drops ends after as long."""
+IDLE_MS: Final = 15 * 60_000
+"""After this time without a drop, a total makes room for that of another subscriber."""
+OTHERS: Final = b"(other subscribers)"
 
 
 @dataclass(slots=True)
@@ -28,7 +35,7 @@ class _Total:
 
     first: LostBacklog
     stored_ms: int
-    last_ms: int = 0
+    last_ms: int
     messages: int = 0
 
     @property
@@ -44,19 +51,24 @@ class LossTotals:
 
     def __init__(self, store: Callable[[LostBacklog], None]) -> None:
         self._store = store
-        self._totals: dict[tuple[bytes, str], _Total] = {}
+        self._totals: OrderedDict[tuple[bytes, str], _Total] = OrderedDict()
+        """By subscriber and reason, the total with the oldest last drop first."""
 
     def add(self, name: bytes, now_ms: int, kind: LossKind, reason: str, messages: int) -> None:
         """Add dropped messages. ``kind`` and ``reason`` are those of ``LostBacklog``."""
+        if (name, reason) not in self._totals and len(self._totals) >= LOSSES_MAX:
+            if now_ms - next(iter(self._totals.values())).last_ms >= IDLE_MS:
+                self._flush(self._totals.popitem(last=False)[1], now_ms)
+            elif kind == LossKind.DROPPED:  # queues of dead letters are few, and keep their names
+                name = OTHERS
         if (total := self._totals.get((name, reason))) is not None:
             total.messages += messages
             total.last_ms = now_ms
+            self._totals.move_to_end((name, reason))
             return
-        if len(self._totals) >= LOSSES_MAX:
-            self._flush(self._totals.pop(next(iter(self._totals))), now_ms)
         code = 410 if kind == LossKind.SKIPPED else 0
         first = LostBacklog(name, now_ms, kind, code, reason, 0, 0, messages)
-        self._totals[name, reason] = _Total(first, now_ms)
+        self._totals[name, reason] = _Total(first, now_ms, now_ms)
         self._store(first)
 
     def unstored(self) -> list[LostBacklog]:

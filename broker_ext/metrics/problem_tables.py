@@ -100,6 +100,16 @@ class Recurrences[T](OrderedDict[bytes, Recurrence[T]]):
         known.times += is_new
         self.move_to_end(client_id)
 
+    def is_news(self, client_id: bytes, now_ms: int) -> bool:
+        """Return whether the client is known not to have had this problem recently.
+
+        A table that is full of recent problems may have evicted the client.
+        """
+        known = self.get(client_id)
+        if known is None and len(self) >= CLIENTS_MAX:
+            known = next(iter(self.values()))
+        return known is None or now_ms - known.last_ms >= self._lasts_ms
+
     def current(self, now_ms: int) -> Iterator[tuple[int, str]]:
         """Yield the ``times`` and the client id of each current problem."""
         for client_id, known in self.items():

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from broker_ext.admin.all_shards.paging import page_size
 from broker_ext.admin.all_shards.shard_set import Result, ShardSet
-from broker_ext.admin.loss_list import Candidate, listed
+from broker_ext.admin.loss_list import LossCandidate, listed
 
 
 def _earliest(times: Sequence[int]) -> int:
@@ -119,7 +119,7 @@ async def losses(shards: ShardSet, given: Result) -> Result:
             "largest": largest["largest"],
             "largest_bytes": largest["largest_bytes"],
             "counted_ms": min(reports.each("counted_ms")),
-            "recent": listed(map(Candidate.of_row, recent)),
+            "recent": listed(map(LossCandidate.of_row, recent)),
             # a shard with an older release reports none
             "parked": [row for one in reports.results.values() for row in one.get("parked", ())],
             "dropped": total(reports.each("dropped")),

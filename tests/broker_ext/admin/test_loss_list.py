@@ -5,13 +5,15 @@ import logging
 
 import pytest
 
-from broker_ext.admin.loss_list import RECENT_MAX, ROUTINE_MAX, Candidate, listed
+from broker_ext.admin.loss_list import RECENT_MAX, ROUTINE_MAX, LossCandidate, listed
 from broker_ext.admin.losses import losses
 from broker_ext.admin.outbox import outbox_reissue
-from broker_ext.history.loss_totals import PERIOD_MS, LossTotals
+from broker_ext.history.loss_totals import IDLE_MS, OTHERS, PERIOD_MS, LossTotals
+from broker_ext.metrics.problem_tables import RECENT_MS
+from broker_ext.metrics.problems import ClientProblems
 from broker_ext.retention.urgent_sessions import DAY_MS
 from broker_ext.wire import Properties, Property, Puback, Reason, Unsubscribe
-from storage.api import LossKind, LostBacklog
+from storage.api import LOSSES_MAX, LossKind, LostBacklog
 from storage.api.outbox import SESSIONS
 from tests.broker_ext.admin.control_socket import command, controlled
 from tests.broker_ext.admin.dashboard import opened
@@ -114,8 +116,8 @@ def test_the_lists_of_shards_merge_by_the_same_rules():
 
     old = [row("reset", 1, "reset"), row("stale", 2, messages=99), row("big", DAY_MS, messages=50)]
     busy = [[row(f"{shard}-{n}", DAY_MS + 10 + n) for n in range(50)] for shard in range(3)]
-    rows = [one for shard in (old, *busy) for one in listed(map(Candidate.of_row, shard))]
-    merged = listed(map(Candidate.of_row, rows))
+    rows = [one for shard in (old, *busy) for one in listed(map(LossCandidate.of_row, shard))]
+    merged = listed(map(LossCandidate.of_row, rows))
     assert [one["client_id"] for one in merged[-2:]] == ["big", "reset"]
     assert len(merged) == 2 * ROUTINE_MAX + 1
 
@@ -246,3 +248,28 @@ async def test_only_the_listed_losses_are_described(durable_broker, monkeypatch)
         core.losses.record(LostBacklog(b"%d" % n, core.clock.now_ms(), kind, 0, "test", 0, 0, 1))
     listed_rows = (await losses(core))["recent"]
     assert len(described) == len(listed_rows) == RECENT_MAX + 2 * ROUTINE_MAX
+
+
+def test_more_subscribers_than_totals_need_no_record_for_each_drop():
+    stored = []
+    totals = LossTotals(stored.append)
+    names = [b"%d" % n for n in range(LOSSES_MAX + 200)]
+    for now_ms in range(3):
+        for name in names:
+            totals.add(name, now_ms, LossKind.DROPPED, "queue_full", 1)
+    assert [one.client_id for one in stored] == [*names[:LOSSES_MAX], OTHERS]
+    totals.add(b"hook", 3, LossKind.SKIPPED, "max_dead_letters", 1)
+    totals.add(b"later", 2 + IDLE_MS, LossKind.DROPPED, "queue_full", 1)
+    assert {b"hook", b"later"} < {one.client_id for one in stored}
+    assert sum(one.messages for one in stored + totals.unstored()) == 3 * len(names) + 2
+
+
+def test_more_stuck_subscribers_than_the_table_holds_log_no_line_for_each_drop(caplog, monkeypatch):
+    monkeypatch.setattr("broker_ext.metrics.problem_tables.CLIENTS_MAX", 10)
+    problems = ClientProblems(100)
+    for now_ms in range(3):
+        for n in range(12):
+            problems.queue_full(b"%d" % n, now_ms)
+    assert len(caplog.messages) == 10
+    problems.queue_full(b"later", 2 + RECENT_MS)
+    assert "later" in caplog.messages[-1]
