@@ -7,9 +7,10 @@ from broker_ext.admin.errors import OperationRefused
 from broker_ext.broker import Broker
 from broker_ext.inline.unopened import unopened_advice
 from broker_ext.metrics.events import text_of
-from broker_ext.retention.parked_backlogs import ParkedBacklog, delete_parked, find_parked
+from broker_ext.retention.parked_deletion import delete_parked
+from broker_ext.retention.parked_search import ParkedBacklog, ParkedSearch
 from broker_ext.wire.home import INLINE
-from storage.api import Cause, Store
+from storage.api import Cause
 from storage.api.errors import Fenced
 from storage.commit.committer import Committer
 
@@ -17,14 +18,13 @@ from storage.commit.committer import Committer
 class ParkedSource(Protocol):
     """A running broker, or a store that the command line has opened."""
 
-    store: Store
     committer: Committer
 
 
 async def outbox_parked(source: ParkedSource) -> list[responses.ParkedRow]:
     """List the backlogs that nothing delivers, earliest deadline first."""
-    found = await find_parked(source.store, source.committer.clock.now_ms())
-    rows = [_row(one) for one in found if one.messages]
+    search = source.parked.search if isinstance(source, Broker) else ParkedSearch(source.committer)
+    rows = [_row(one) for one in await search.find() if one.messages]
     unopened = await source.inline.unopened.backlogs() if isinstance(source, Broker) else {}
     for client_id, messages in unopened.items():
         rows.append(
@@ -61,7 +61,7 @@ async def outbox_discard(
     why = Cause("forgotten", 0, "deleted", source.committer.clock.now_ms())
     # A removed sink or bridge goes on queueing, so even its empty record is worth deleting.
     found = [
-        one for one in await find_parked(source.store, why.at_ms) if one.messages or one.is_removed
+        one for one in await ParkedSearch(source.committer).find() if one.messages or one.is_removed
     ]
     chosen = [one for one in found if (one.kind, one.name) == (kind, name)]
     if not chosen:

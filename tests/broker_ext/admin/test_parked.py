@@ -3,7 +3,7 @@
 import asyncio
 import json
 import socket
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
@@ -15,6 +15,7 @@ from broker_ext.admin.trace import trace
 from broker_ext.config.sinks import WebhookSettings
 from broker_ext.history.followers import UNUSED_S
 from storage.api import Entry
+from storage.api.errors import StoreUnavailable
 from storage.commit.queues import Producer
 from storage.system.clock import SystemClock
 from tests.broker_ext.admin.all_shards.fleet import fleet_in, id_on
@@ -152,6 +153,30 @@ async def test_one_command_deletes_a_parked_backlog_and_no_other(kind, disk, tmp
         assert broker.core.committer.head == head
         await broker.restart()
         assert await lost(broker) == [(name, 300, "deleted")]
+
+
+@pytest.mark.parametrize("nth", [1, 2, 3])
+async def test_an_interrupted_deletion_lists_every_message_once(disk, nth):
+    async with outage("sink", disk) as (broker, _):
+        await remove(broker)
+        await broker.settled()
+        broker.store.fail_submit(StoreUnavailable("the disk is gone"), nth=nth, times=1_000_000)
+        with suppress(StoreUnavailable):
+            await outbox_discard(broker.core, sink="alerts")
+        await broker.crash_and_restart()
+        if await parked(broker):
+            assert await parked(broker) == [("sink", "alerts", 300)]
+            await outbox_discard(broker.core, sink="alerts")
+        assert await lost(broker) == [("alerts", 300, "deleted")]
+
+
+async def test_two_requests_at_once_list_the_loss_once(disk):
+    async with outage("sink", disk) as (broker, _):
+        await remove(broker)
+        requests = [outbox_discard(broker.core, sink="alerts") for _ in range(2)]
+        assert {"messages": 300} in await asyncio.gather(*requests, return_exceptions=True)
+        await broker.restart()
+        assert await lost(broker) == [("alerts", 300, "deleted")]
 
 
 @each_kind

@@ -10,12 +10,14 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from broker_ext.admin.parked import outbox_discard, outbox_parked
 from broker_ext.admin.trace import trace
 from broker_ext.bridges.parking import OutboundParking
 from broker_ext.bridges.syncing import BACKLOG_S
 from broker_ext.config.bridges import BRIDGE_PREFIX, bridges_settings
 from broker_ext.history.followers import UNUSED_S
 from broker_ext.metrics.counters import DropReason
+from broker_ext.retention.parked_search import RECOUNT_MS, ParkedSearch
 from broker_ext.wire import (
     Pingreq,
     Pingresp,
@@ -28,6 +30,8 @@ from broker_ext.wire import (
     Unsubscribe,
 )
 from storage.api.reports import PARKED_IN, PARKED_OUT
+from storage.maintenance.files import database_file
+from storage.maintenance.repair import repair
 from storage.topics.filters import matches
 from tests.broker_ext.bridges.steps import (
     SESSION,
@@ -43,6 +47,7 @@ from tests.broker_ext.bridges.steps import (
     patterns,
     publish,
 )
+from tests.storage.harness import OnDisk
 from tests.support.clock import pass_time
 from tests.support.mqtt import running
 from tests.support.retention import run_retention
@@ -271,7 +276,7 @@ async def test_after_a_week_parked_messages_are_a_loss_with_receipts(remote, dis
 
 
 @pytest.mark.parametrize("pruned", ["reset", "skip"])
-async def test_parked_messages_give_way_first_at_a_limit(remote, disk, pruned):
+async def test_parked_messages_give_way_before_other_backlogs_at_a_limit(remote, disk, pruned):
     limits = {"max_messages": 100, "on_history_pruned": pruned}
     async with running(disk, bridges=bridged(remote.port, *patterns("up/#")), **limits) as edge:
         edge.may_lose = True
@@ -282,24 +287,52 @@ async def test_parked_messages_give_way_first_at_a_limit(remote, disk, pruned):
         await publish(edge, b"up/b", *numbered(10))
         await run_retention(edge.core)
         assert (await backlog(edge, b"panel"), await backlog(edge)) == (70, 10)
-        assert 0 < await backlog(edge, OUTBOUND) <= 20
+        (row,) = await outbox_parked(edge.core)
+        assert 0 < await backlog(edge, OUTBOUND) == row["messages"] <= 20
         assert set(await losses(edge)) == {(OUTBOUND, 410, "max_messages")}
 
 
-@pytest.mark.parametrize(("size", "left"), [(10, 8), (1 << 20, 0)])
-async def test_a_nearly_full_disk_costs_parked_messages_if_that_helps(
-    remote, disk, usage, size, left
-):
+@pytest.mark.promise("P18")
+async def test_queued_qos_0_gives_way_before_parked_messages(remote, disk):
+    limits = {"max_messages": 100}
+    async with running(disk, bridges=bridged(remote.port, *patterns("up/#")), **limits) as edge:
+        await edge.offline_session(b"panel", b"chatter")
+        await publish(edge, b"up/a", *numbered(25))
+        await edge.restart(bridges=bridged(remote.port, *patterns("pu/#")), **limits)
+        await publish(edge, b"chatter", *numbered(90), qos=0)
+        await edge.settled()
+        await run_retention(edge.core)
+        assert 0 < await backlog(edge, b"panel") <= 75
+        assert (await backlog(edge, OUTBOUND), await losses(edge)) == (25, [])
+
+
+async def test_a_nearly_full_disk_deletes_no_parked_message(remote, disk, usage):
     async with gateway(remote, *patterns("up/#"), backend=disk) as edge:
-        await publish(edge, b"up/a", *8 * [os.urandom(size)])
+        await publish(edge, b"up/a", *8 * [os.urandom(1 << 20)])
         await edge.restart(bridges=bridged(remote.port, *patterns("up/b")))
-        await publish(edge, b"up/b", b"wanted")
         while not edge.core.committer.is_nearly_full:
             usage.free -= 4 << 20
             await edge.core._expire()
         await run_retention(edge.core)
-        assert (await backlog(edge, OUTBOUND), await backlog(edge)) == (left, 1)
-        assert await losses(edge) == ([] if left else [(OUTBOUND, 410, "disk-full")])
+        assert (await backlog(edge, OUTBOUND), await losses(edge)) == (8, [])
+
+
+@pytest.mark.parametrize("is_discarded", [False, True])
+async def test_a_restored_pattern_sends_what_others_have_kept_unless_it_was_discarded(
+    broker, remote, disk, is_discarded
+):
+    async with gateway(remote, *patterns("up/#"), backend=disk) as edge:
+        await edge.offline_session(b"archive", b"up/#")
+        await publish(edge, b"up/a", b"parked")
+        await edge.restart(bridges=bridged(remote.port, *patterns("pu/#")))
+        await publish(edge, b"up/a", b"meanwhile")
+        if is_discarded:
+            assert await outbox_discard(edge.core, bridge="up") == {"messages": 1}
+        there = await broker.subscriber(b"b", b"#")
+        await edge.restart(bridges=bridged(broker.port, *patterns("up/#")))
+        await publish(edge, b"up/a", b"new")
+        wanted = [b"new"] if is_discarded else [b"parked", b"meanwhile", b"new"]
+        assert await there.payloads(len(wanted)) == wanted
 
 
 async def test_trace_shows_a_parked_message_and_no_other(remote, disk):
@@ -464,6 +497,73 @@ async def test_a_pattern_that_returns_while_it_is_drained_is_subscribed_anew(bro
         await in_time(edge, lambda: edge.core.retained.get(b"cmd/mode"), broker)
 
 
+@pytest.mark.parametrize("is_repaired", [False, True])
+@pytest.mark.parametrize("direction", ["in", "out"])
+@pytest.mark.parametrize("intact", [0, 2])
+async def test_a_damaged_parked_message_is_a_listed_loss(
+    broker, remote, tmp_path, direction, is_repaired, intact
+):
+    def bridges(pattern, to=broker):
+        return bridged(to.port, *patterns(pattern, direction=direction))
+
+    payloads, disk = [b"first", b"the damaged message", b"last"], OnDisk("sqlite", tmp_path)
+    payloads = payloads if intact else payloads[1:2]
+    async with running(disk, bridges=bridges("a/#")) as edge:
+        edge.may_lose = True
+        await connected(edge)
+        await edge.restart(bridges=bridges("a/#", remote))
+        source, target = (broker, edge) if direction == "in" else (edge, broker)
+        for payload in payloads:
+            await publish(source, b"a/1", payload)
+        await edge.restart(bridges=bridges("typo/#"))
+        await until(lambda: direction == "out" or bridge(edge).metrics.unmatched == len(payloads))
+        await target.offline_session(b"reader", b"a/#")
+        await edge.core.retention.compaction.run(indexes_all=True)
+        data = edge.store.inner.directory
+        await edge.stop()
+        file = database_file(data, "sqlite")
+        file.write_bytes(file.read_bytes().replace(b"the damaged", b"the dimaged"))
+        if is_repaired:
+            repair(data, keep_in=data / "damaged")
+        await edge.start(bridges=bridges("a/#"))
+        await connected(edge)
+        await publish(source, b"a/1", b"new")
+        wanted = [b"first", b"last", b"new"] if intact else [b"new"]
+        assert await (await target.connect(b"reader")).payloads(len(wanted)) == wanted
+        reason = "history-pruned" if is_repaired else "damaged"
+        assert (INBOUND if direction == "in" else SESSION, 410, reason) in await losses(edge)
+        assert await outbox_parked(edge.core) == []
+        edge.store.check = AsyncMock(return_value=[])  # it would find the damage
+
+
+async def test_a_parked_backlog_is_counted_only_when_it_may_have_changed(remote, disk, monkeypatch):
+    async def counted():
+        calls.clear()
+        await edge.core.parked.look()
+        return sorted(one["messages"] for one in await outbox_parked(edge.core)), len(calls)
+
+    def spy(search, snapshot):
+        calls.append(snapshot)
+        return count(search, snapshot)
+
+    calls, count = [], ParkedSearch._count
+    monkeypatch.setattr(ParkedSearch, "_count", spy)
+    monkeypatch.setattr("broker_ext.broker.PARKED_LOOK_S", 3600.0)
+    async with gateway(remote, *patterns("up/#"), backend=disk) as edge:
+        await edge.offline_session(b"archive", b"#")
+        await publish(edge, b"up/a", *numbered(5))
+        await edge.restart(bridges=bridged(remote.port, *patterns("new/#")))
+        await edge.restart(bridges=())
+        await edge.core.parked.look()
+        await publish(edge, b"up/a", b"not parked")
+        assert await counted() == ([5], 0)
+        await publish(edge, b"new/a", b"for the removed bridge")
+        assert await counted() == ([1, 5], 1)
+        assert await counted() == ([1, 5], 0)
+        edge.clock.advance(ms=RECOUNT_MS)
+        assert await counted() == ([1, 5], 2)
+
+
 async def test_a_start_does_not_wait_for_a_slow_count(remote, disk, monkeypatch):
     async def never_ends(*_):
         await asyncio.Event().wait()
@@ -472,7 +572,7 @@ async def test_a_start_does_not_wait_for_a_slow_count(remote, disk, monkeypatch)
         await publish(edge, b"meter/1", b"parked")
         with monkeypatch.context() as slow:
             slow.setattr("broker_ext.retention.parked_backlogs.FIRST_LOOK_S", 0.01)
-            slow.setattr("broker_ext.retention.parked_backlogs._count", never_ends)
+            slow.setattr(ParkedSearch, "_count", never_ends)
             await edge.restart(bridges=bridged(remote.port, *patterns("metre/#")))
         await edge.core.parked.look()
         assert listed(edge) == [["meter/#"]]
@@ -496,6 +596,7 @@ async def test_the_cure_names_only_patterns_with_messages_and_ends_with_their_re
         assert [sorted(one) for one in listed(edge)] == [["cmd/#"], ["up/#", "up/+"]]
         with monkeypatch.context() as large:  # a large backlog is not examined
             large.setattr("broker_ext.history.parked.EXAMINED_MAX", 0)
+            edge.core.parked.search = ParkedSearch(edge.core.committer)
             await edge.core.parked.look()
         assert {"idle/#", "up/#", "up/+"} <= set(listed(edge)[-1])
         await edge.restart(bridges=bridged(remote.port, *correct))
