@@ -608,6 +608,26 @@ class Trimmed(NamedTuple):
     more: bool
 
 
+@dataclass(frozen=True, slots=True)
+class RenameQueue(Operation[None]):
+    """Give a queue another name. Its messages keep their ids and states. Outcome: None.
+
+    If a queue has the new name already, the messages join that queue, and lose their keys. Only
+    then does each message cost a write.
+    """
+
+    old: bytes
+    new: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Readdress(Operation[None]):
+    """Give the messages in SESSIONS for one client id to another client id. Outcome: None."""
+
+    old: bytes
+    new: bytes
+
+
 OutboxOp = (
     Enqueue
     | ClaimNext
@@ -620,6 +640,8 @@ OutboxOp = (
     | Drop
     | Purge
     | Trim
+    | RenameQueue
+    | Readdress
 )
 
 
@@ -635,6 +657,10 @@ class OutboxReads(Protocol):
 
     async def waiting(self, queue: bytes) -> WaitingCounts:
         """Count the waiting messages of a queue. Each message costs a read."""
+        ...
+
+    async def receivers(self, queue: bytes) -> dict[bytes, int]:
+        """Count the waiting messages of a queue by ``destination``. Each message costs a read."""
         ...
 
     async def first_expiry_ms(self) -> int:

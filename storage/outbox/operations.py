@@ -37,11 +37,13 @@ from storage.api.outbox import (
     MessageEvent,
     Purge,
     PurgeOutcome,
+    Readdress,
     Reap,
     Reaped,
     Reissue,
     ReissueOutcome,
     Release,
+    RenameQueue,
     Settle,
     State,
     Trim,
@@ -406,6 +408,37 @@ def _oldest_dead(txn: ReadTxn, queue: Queue) -> list[bytes]:
     """Return the key of the oldest dead letter in OUTBOX_ENDED, if there is one."""
     number = U64.pack(queue.number)
     return _keys(txn, Space.OUTBOX_ENDED, number + b"\x01", number + b"\x02", 1)
+
+
+# ----------------------------------------------------------------------------------- renames
+
+
+def rename_queue(tables: Tables, op: RenameQueue) -> None:
+    old, new = tables.find(op.old), tables.find(op.new)
+    if old is None or old is new:
+        return
+    if new is None:
+        tables.rename(old, op.new)
+        return
+    for row in _rows_of_queue(tables, old):
+        tables.put(row._replace(queue=new.number, key=NO_KEY, supersede=NO_KEY), row)
+    tables.remove(old)
+
+
+def readdress(tables: Tables, op: Readdress) -> None:
+    if (queue := tables.find(SESSIONS)) is not None:
+        for row in _rows_of_queue(tables, queue):
+            if row.destination == op.old:
+                tables.put(row._replace(destination=op.new), row)
+
+
+def _rows_of_queue(tables: Tables, queue: Queue) -> Iterator[MessageRow]:
+    """Yield the messages of a queue in every state. The caller may change each of them."""
+    own = U64.pack(queue.number), U64.pack(queue.number + 1)
+    ranges = {Space.OUTBOX_DUE: own, Space.OUTBOX_ENDED: own, Space.OUTBOX_LEASE: (b"", None)}
+    for space, (start, stop) in ranges.items():
+        keys = [key for key, _ in tables.txn.scan(space, start, stop)]
+        yield from (row for row in _rows(tables, space, keys) if row.queue == queue.number)
 
 
 # -------------------------------------------------------------------------------- by an operator

@@ -1,6 +1,7 @@
 """Implements ``Store.outbox``: read-only queries for queue counts, dead letters and audit
 records."""
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
@@ -42,15 +43,22 @@ def backlog(txn: ReadTxn) -> list[Backlog]:
     return found
 
 
+def _waiting_rows(txn: ReadTxn, queue: bytes) -> Iterator[MessageRow]:
+    if (packed := txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + queue)) is not None:
+        due = txn.scan(Space.OUTBOX_DUE, packed, U64.pack(int.from_bytes(packed, "big") + 1))
+        yield from _sound_rows(txn, (key for key, _ in due))
+
+
+def receivers(txn: ReadTxn, queue: bytes) -> dict[bytes, int]:
+    """Count the undamaged waiting messages of a queue by their destinations."""
+    return Counter(row.destination for row in _waiting_rows(txn, queue))
+
+
 def waiting(txn: ReadTxn, queue: bytes) -> WaitingCounts:
     """Count the undamaged waiting messages of a queue."""
-    packed = txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + queue)
-    if packed is None:
-        return WaitingCounts()
     new: list[int] = []
     retries: list[int] = []
-    due = txn.scan(Space.OUTBOX_DUE, packed, U64.pack(int.from_bytes(packed, "big") + 1))
-    for row in _sound_rows(txn, (key for key, _ in due)):
+    for row in _waiting_rows(txn, queue):
         (retries if row.failure else new).append(row.body_bytes)
     return WaitingCounts(len(new), sum(new), len(retries), sum(retries))
 
@@ -178,6 +186,9 @@ class Reads:
 
     async def waiting(self, queue: bytes) -> WaitingCounts:
         return await self._read(lambda txn: waiting(txn, queue))
+
+    async def receivers(self, queue: bytes) -> dict[bytes, int]:
+        return await self._read(lambda txn: receivers(txn, queue))
 
     async def first_expiry_ms(self) -> int:
         return await self._read(first_expiry_ms)

@@ -93,6 +93,19 @@ class Tables:
         self._changed.add(number)
         return found
 
+    def rename(self, queue: Queue, name: bytes) -> None:
+        """Give a queue a name that no other queue has."""
+        self.txn.delete(Space.OUTBOX_QUEUE, NAME_PREFIX + queue.name)
+        self.txn.put(Space.OUTBOX_QUEUE, NAME_PREFIX + name, U64.pack(queue.number))
+        queue.name = name
+        self._changed.add(queue.number)
+
+    def remove(self, queue: Queue) -> None:
+        """Delete a queue that has no messages."""
+        self.txn.delete(Space.OUTBOX_QUEUE, NAME_PREFIX + queue.name)
+        self.txn.delete(Space.OUTBOX_QUEUE, COUNTS_PREFIX + U64.pack(queue.number))
+        self._changed.discard(queue.number)
+
     def put(self, row: MessageRow, before: MessageRow | None) -> None:
         """Write a message.
 

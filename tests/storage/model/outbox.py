@@ -4,6 +4,7 @@ The model follows only the contract, and favours clarity over speed: every query
 messages. It shares value types with the engine, but neither its tables nor its state transitions.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
@@ -31,11 +32,13 @@ from storage.api.outbox import (
     Message,
     Purge,
     PurgeOutcome,
+    Readdress,
     Reap,
     Reaped,
     Reissue,
     ReissueOutcome,
     Release,
+    RenameQueue,
     Settle,
     State,
     Trim,
@@ -286,6 +289,24 @@ class OutboxModel:
             (m.message.expires_ms, m) for m in waiting if m.message and m.message.expires_ms
         )
 
+    def rename_queue(self, op: RenameQueue) -> None:
+        """See storage.api.outbox.RenameQueue."""
+        queues, messages = self._of().queues, self._of().messages
+        if op.old not in queues or op.old == op.new:
+            return
+        for one in self._messages(op.old):
+            kept = messages[one.id]
+            keys = (b"", b"") if op.new in queues else (kept.key, kept.supersede_key)
+            self._put(messages, one.id, Kept(one._replace(queue=op.new), *keys))
+        self._put(queues, op.new, queues.get(op.new, queues[op.old]))
+        self._put(queues, op.old, None)
+
+    def readdress(self, op: Readdress) -> None:
+        """See storage.api.outbox.Readdress."""
+        for one in self._messages(SESSIONS):
+            if one.destination == op.old:
+                self._change(one, destination=op.new)
+
     def expire_waiting(self, op: ExpireWaiting) -> ExpiredWaiting:
         """See storage.api.outbox.ExpireWaiting."""
         over = [message for at_ms, message in self._deadlines() if at_ms <= op.now_ms][: op.limit]
@@ -413,6 +434,11 @@ class OutboxModel:
         new = [_body_bytes(one) for one in waiting if not one.failure]
         retries = [_body_bytes(one) for one in waiting if one.failure]
         return WaitingCounts(len(new), sum(new), len(retries), sum(retries))
+
+    def receivers(self, queue: bytes) -> dict[bytes, int]:
+        """See storage.outbox.OutboxReads."""
+        waiting = (one for one in self._messages(queue) if one.state is State.WAITING)
+        return Counter(one.destination for one in waiting)
 
     def first_expiry_ms(self) -> int:
         """See storage.outbox.OutboxReads."""

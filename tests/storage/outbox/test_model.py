@@ -34,9 +34,11 @@ from storage.api.outbox import (
     Failure,
     Message,
     Purge,
+    Readdress,
     Reap,
     Reissue,
     Release,
+    RenameQueue,
     Settle,
     State,
     Trim,
@@ -104,6 +106,7 @@ class Walk:
             *[self.reissue] * 3,
             self.advance,
             self.poison,
+            self.rename,
             self.reopen,
         ]
         pick(steps)(pick)
@@ -216,6 +219,11 @@ class Walk:
         ]
         self.add(pick(ops))
 
+    def rename(self, pick: Pick) -> None:
+        receivers = [b"other", *(one.destination for one in self.messages)]
+        queues = RenameQueue(pick([b"never", *QUEUES]), pick(QUEUES))
+        self.add(pick([queues, Readdress(pick(receivers), pick(receivers))]))
+
     def reissue(self, pick: Pick) -> None:
         dead = [one.id for one in self.messages if one.state is State.DEAD]
         ended = [one.id for one in self.messages if one.ended_ms]
@@ -278,7 +286,9 @@ async def state(database: Database) -> tuple[Any, list[Message], Any, Any, Any, 
     """Everything that can be read."""
     outbox = database.store.outbox
     queues = await outbox.backlog()
-    counts = [(one, await outbox.waiting(one.queue)) for one in queues]
+    counts = [
+        (one, await outbox.waiting(one.queue), await outbox.receivers(one.queue)) for one in queues
+    ]
     shown = await database.messages()
     dead = [await dead_letters(database, one.queue) for one in queues]
     cursor = (await database.snapshot()).consumer.cursor
