@@ -1,6 +1,7 @@
-"""Lets an upgraded standby apply the batches of a cluster owner that has an older store format.
+"""Applies the batches that an owner with an older store format has left in a cluster's log.
 
-The two engines may create different reports, and each report uses up a consumer id. The nodes would
+A standby that was behind when the cluster stopped reads those batches after its upgrade. The two
+engines may create different reports, and each report uses up a consumer id. The nodes would
 then give a new session different ids, and the standby would refuse every later write to that
 session.
 
@@ -8,7 +9,7 @@ So while reporting is enabled, the standby assigns ids from a range that the own
 new record adopts the owner's id from the first operation that presents the record's incarnation.
 For example, the owner gives a new session the id 8, and the standby uses FIRST_ID. The session's
 next write names id 8 and the incarnation, so the standby renumbers its record to 8. The standby
-also undoes its own reports, because the owner publishes the events and receipts.
+also undoes its own reports, because the owner has published the events and receipts.
 
 Operations whose meaning has changed since the owner's format are translated here, too.
 """

@@ -23,8 +23,6 @@ GONE_HEARTBEATS: Final = 300
 """How long the other nodes still reckon with a silent node."""
 MISSED_HEARTBEATS: Final = 432_000
 """How long operators are told of a node that has died. This is one day."""
-RESTART_HEARTBEATS: Final = 50
-"""How long a node may be silent while its supervisor restarts it after a crash."""
 NODES_MAX: Final = 100
 NAMESAKE_HEARTBEATS: Final = 20
 
@@ -180,16 +178,6 @@ class PeerNodes:
             and GONE_HEARTBEATS <= node.silent < MISSED_HEARTBEATS
             and not node.heartbeat.leaves
         ]
-
-    def older_than(self, store_format: int) -> list[str]:
-        """Return the names of the running or restarting nodes that have an older store format."""
-        return sorted(
-            node.heartbeat.node
-            for node in self.near()
-            if node.heartbeat.store_format < store_format
-            and node.silent < RESTART_HEARTBEATS
-            and not node.heartbeat.leaves
-        )
 
     def owner(self) -> Heartbeat | None:
         """Return the owner's last heartbeat, or None if no owner is sending heartbeats."""

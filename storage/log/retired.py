@@ -1,4 +1,4 @@
-"""Converts retired operations and fields, so that a node can apply an older release's records.
+"""Converts retired operations and fields, in the records that an older release left in the log.
 
 Up to store format 15, a session had a second position for QoS 0 messages. In format 15, the owner
 logged that position with ``Advance.qos0_through`` and ``PassQos0``. Earlier owners did not log the

@@ -26,9 +26,7 @@ from storage.log.records import cipher_of
 FORMAT: Final = 2
 """The record format. The contents of format 1 end with ``settled``.
 
-A release that raises FORMAT must also raise the store format, which cluster nodes announce. An
-upgraded shard then does not take over, and so writes no record, while an older node is running
-(``ReplicatedStore.yields_to_older``).
+A shard cannot read a later format, so a release that raises FORMAT allows no rolling upgrade.
 """
 FIRST: Final = 1
 LAST: Final = 2

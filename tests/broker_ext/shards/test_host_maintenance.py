@@ -1,4 +1,4 @@
-"""The manual's steps to replace and to upgrade the hosts of a cluster, with real processes."""
+"""The manual's steps to replace a host of a cluster, with real processes."""
 
 import asyncio
 import shutil
@@ -6,28 +6,14 @@ from signal import SIGKILL
 
 import pytest
 
-from broker_ext.admin.errors import OperationRefused
-from broker_ext.shards.log import records
-from storage.rows import meta
 from tests.broker_ext.cluster.hosts import generated, loopback_names, start
-from tests.broker_ext.cluster.releases import released  # noqa: F401 - a fixture
 from tests.broker_ext.cluster.steps import queue_messages, resumes
-from tests.broker_ext.shards.hosts import owners, visit
+from tests.broker_ext.shards.hosts import visit
 from tests.broker_ext.shards.served import client_id_on
 from tests.broker_ext.shards.stores import command
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.nightly, pytest.mark.thorough]
-
-FIRST_STORE_FORMAT = {1: 14, 2: 15}
-"""Format of the shared log's records -> the store format of the release that introduced it."""
-
-
-def test_each_record_format_came_with_a_new_store_format():
-    """Nodes recognise a host that cannot read their records by its store format."""
-    assert (
-        FIRST_STORE_FORMAT[records.FORMAT - 1] < FIRST_STORE_FORMAT[records.FORMAT] <= meta.FORMAT
-    )
 
 
 async def serves(host):
@@ -72,28 +58,3 @@ async def test_after_a_lost_host_is_replaced_another_host_may_fail(tmp_path, fla
         await cut_power(second)
         await until(lambda: serves(lost), timeout_s=60)
         assert await resumes(lost)
-
-
-@pytest.mark.campaign
-@pytest.mark.parametrize("version", ["0.3.0"])
-async def test_an_upgraded_host_takes_shards_when_the_last_older_host_stops(tmp_path, released):  # noqa: F811
-    with generated(tmp_path / "hosts", loopback_names(), "--shards", "2") as hosts:
-        first, second, upgraded = hosts
-        prepare(hosts, spread_after=0)
-        for host in (first, second):
-            host.start(command=released)
-            await host.ready()
-        await queue_messages(first)
-        await start(upgraded)
-        for host in (first, upgraded):
-            await host.sees_started(upgraded)
-            with pytest.raises(OperationRefused, match="older nodes"):
-                await host.ask("cluster_move", node=upgraded.name, shard=1)
-
-        await first.stop()
-        await until(lambda: serves(upgraded), timeout_s=60)
-        assert await owners(upgraded, 2) == [second.name] * 2
-        await second.stop()
-        await until(lambda: serves(upgraded), timeout_s=60)
-        await start(first)
-        assert await resumes(first)

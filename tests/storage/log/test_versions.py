@@ -62,31 +62,3 @@ def test_duplicate_and_reordered_heartbeats_are_ignored():
     others = PeerNodes("b")
     counted = [n for n in (1, 1, 3, 2, 3, 4) if others.is_new(Heartbeat("a", b"m", 0, serial=n))]
     assert counted == [1, 3, 4]
-
-
-@pytest.mark.parametrize("leaves", [True, False])
-async def test_a_shard_takes_over_only_when_no_older_node_runs(tmp_path, leaves):
-    host = Host("new", tmp_path, SharedLog())
-    host.start()
-    host.replica.yields_to_older = True
-    await host.listens()
-
-    async def hear_older_node(**fields):
-        older = Heartbeat("old", b"o", 0, version=VERSION, store_format=meta.FORMAT - 1, **fields)
-        await host.member.heartbeat(msgspec.msgpack.encode(older))
-
-    while not host.replica.is_standby:
-        await hear_older_node(owns=1)
-        await host.heartbeat()
-    assert host.replica.known()[0].heartbeat.trouble.endswith("have stopped: old")
-
-    while not (host.replica.trouble or host.opening.done()):  # now nobody owns the log
-        await hear_older_node()
-        await host.heartbeat()
-    assert not host.shared.records
-
-    await hear_older_node(leaves=leaves)
-    assert host.replica.others.older_than(meta.FORMAT) == ([] if leaves else ["old"])
-    await host.take_over()
-    assert not host.replica.known()[0].heartbeat.trouble
-    await host.stop()
