@@ -28,7 +28,7 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
     if getattr(option, "numprocesses", 0) is not None or "PYTEST_XDIST_WORKER" in os.environ:
         return  # -n was given, or this process is a worker
     if not option.usepdb and not names_files(config):
-        option.numprocesses = min((os.cpu_count() or 1) + 2, WORKERS_MAX)
+        option.numprocesses = min((os.process_cpu_count() or 1) + 2, WORKERS_MAX)
         option.dist = "worksteal"
 
 

@@ -16,6 +16,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from itertools import batched
 from typing import Final, NamedTuple
 
 from broker_ext.events.outcomes import DeliveryOutcomes
@@ -410,8 +411,8 @@ class Reports:
             for name, messages in await self._missing(unwanted):
                 # Publish before deleting, so that a crash in between cannot hide the gap.
                 self._publisher.gap(name, reason, messages)
-            for begin in range(0, len(unwanted), PAGE):
-                await asyncio.gather(*map(self._delete, unwanted[begin : begin + PAGE]))
+            for some in batched(unwanted, PAGE, strict=False):
+                await asyncio.gather(*map(self._delete, some))
             deleted = set(unwanted)
             self._due = deque(due for due in self._due if due not in deleted)
 

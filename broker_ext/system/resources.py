@@ -11,9 +11,7 @@ MEMBERSHIP: Final = Path("/proc/self/cgroup")
 
 def usable_cores() -> int:
     """Return the number of cores that the CPU affinity and the control groups allow."""
-    limits = [os.cpu_count() or 1]
-    if hasattr(os, "sched_getaffinity"):
-        limits.append(len(os.sched_getaffinity(0)))
+    limits = [os.process_cpu_count() or 1]
     for group in _groups("cpu"):
         match _numbers(group, "cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us"):
             case [quota, period] if period:

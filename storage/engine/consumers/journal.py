@@ -17,7 +17,7 @@ online consumers replaces the rows.
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import zip_longest
+from itertools import batched, zip_longest
 from typing import Final, NamedTuple
 
 import msgspec
@@ -233,7 +233,4 @@ class Journal:
     def _snapshot(self) -> list[bytes]:
         """Return the rows that have the whole state of all online consumers."""
         steps = [progress.whole() for progress in self.online.values()]
-        return [
-            _encode(steps[start : start + ROW_CONSUMERS])
-            for start in range(0, len(steps), ROW_CONSUMERS)
-        ]
+        return [_encode(some) for some in batched(steps, ROW_CONSUMERS, strict=False)]

@@ -22,7 +22,7 @@ entries, except open rows, so that a few such entries are found among millions.
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
-from itertools import chain, islice
+from itertools import batched, chain, islice
 from operator import attrgetter
 from struct import Struct
 from typing import Final
@@ -301,8 +301,7 @@ class FilterIndex:
             self._txn.delete(Space.QOS0_INDEX, key_of_row(self._id, row.bound))
 
     def _put_rows(self, entries: list[IndexEntry]) -> None:
-        for begin in range(0, len(entries), ROW_ENTRIES_MAX):
-            some = entries[begin : begin + ROW_ENTRIES_MAX]
+        for some in batched(entries, ROW_ENTRIES_MAX, strict=False):
             row = IndexRow(some[-1].offset, IndexSums.of(some), pack_entries(some))
             self._txn.put(Space.FILTER_INDEX, key_of_row(self._id, row.bound), row.pack(self._id))
             if row.summary.qos0:

@@ -41,7 +41,7 @@ from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, cached_property, partial
-from itertools import groupby, islice, takewhile
+from itertools import batched, groupby, islice, takewhile
 from types import MappingProxyType
 from typing import Final
 
@@ -277,8 +277,7 @@ class DeletionReports:
         """Store unresolved reports for these consumers, with the current positions of the online
         consumers."""
         online, offsets = self._writer.journal.online, {entry.offset for entry, _ in messages}
-        for begin in range(0, len(consumer_ids), UNRESOLVED_MAX):
-            some = consumer_ids[begin : begin + UNRESOLVED_MAX]
+        for some in batched(consumer_ids, UNRESOLVED_MAX, strict=False):
             consumer_positions = {
                 one.id: (one.cursor, tuple(at for at in one.unacknowledged() if at in offsets))
                 for one in filter(None, map(online.get, some))
@@ -356,8 +355,7 @@ class DeletionReports:
             )
         )
         match = self._writer.filter_states.match
-        for begin in range(0, len(subscribers), REPORT_SUBSCRIBERS_MAX):
-            some = subscribers[begin : begin + REPORT_SUBSCRIBERS_MAX]
+        for some in batched(subscribers, REPORT_SUBSCRIBERS_MAX, strict=False):
             names = {sub.filter for pending in some for sub in pending.subscriptions}
             in_flight = {offset for pending in some for offset in pending.in_flight}
             theirs = [

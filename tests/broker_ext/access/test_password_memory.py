@@ -31,6 +31,5 @@ def test_concurrent_hashes_follow_the_cgroup_limits_on_a_host_with_48_cores(
         (tmp_path / name).write_text(f"{content}\n")
     monkeypatch.setattr(resources, "CGROUPS", tmp_path)
     monkeypatch.setattr(resources, "MEMBERSHIP", tmp_path / "membership")
-    monkeypatch.setattr(os, "cpu_count", lambda: 48)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(48), raising=False)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 48)
     assert hashes_at_once(resources.usable_cores(), resources.memory_limit_bytes()) == at_once
