@@ -10,7 +10,7 @@ from broker_ext.metrics.events import text_of
 from broker_ext.retention.parked_deletion import delete_parked
 from broker_ext.retention.parked_search import ParkedBacklog, ParkedSearch
 from broker_ext.wire.home import INLINE
-from storage.api import Cause
+from storage.api import Cause, LossKind, LossReason
 from storage.api.errors import Fenced
 from storage.commit.committer import Committer
 
@@ -58,7 +58,7 @@ async def outbox_discard(
     if (sink is None) == (bridge is None):
         raise OperationRefused(400, "give exactly one of sink and bridge")
     kind, name = ("bridge", bridge) if sink is None else ("sink", sink)
-    why = Cause("forgotten", 0, "deleted", source.committer.clock.now_ms())
+    why = Cause(LossKind.FORGOTTEN, 0, LossReason.DELETED, source.committer.clock.now_ms())
     # A removed sink or bridge goes on queueing, so even its empty record is worth deleting.
     found = [
         one for one in await ParkedSearch(source.committer).find() if one.messages or one.is_removed

@@ -10,7 +10,7 @@ from broker_ext.metrics.problem_kinds import ProblemKind
 from broker_ext.retention.parked_deletion import delete_parked
 from broker_ext.retention.parked_search import ParkedBacklog, ParkedSearch
 from broker_ext.routing.router import Router
-from storage.api import Cause, LostBacklog
+from storage.api import Cause, LossKind, LossReason, LostBacklog
 from storage.api.outbox import FOREVER_MS
 
 PARKED_LOOK_S: Final = 10.0
@@ -71,7 +71,7 @@ class ParkedBacklogs:
         if now_ms >= self._first_deadline_ms:
             for one in await self.search.find():
                 if one.deadline_ms <= now_ms:
-                    await self.delete(one, Cause("expired", 0, "parked", now_ms))
+                    await self.delete(one, Cause(LossKind.EXPIRED, 0, LossReason.PARKED, now_ms))
             await self.look()
 
     async def delete(self, backlog: ParkedBacklog, why: Cause) -> LostBacklog | None:
