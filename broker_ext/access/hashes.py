@@ -26,11 +26,28 @@ _MOSQUITTO: Final = re.compile(
     rf"\$(?P<salt>(?:{_BASE64}{{4}})+(?:{_BASE64}{{2}}==|{_BASE64}{{3}}=)?)"
     rf"\$(?P<digest>{_BASE64}{{86}}==)"
 )
+_UNPADDED_END: Final = rf"(?:{_BASE64}[AQgw]|{_BASE64}{{2}}[AEIMQUYcgkosw048])"
+"""The last one or two bytes of base64 without padding. Argon2 demands that spare bits are zero."""
+_COUNT: Final = "[1-9][0-9]{0,8}"
 _ARGON2: Final = re.compile(
-    rf"\$argon2(?:id|i|d)\$(?:v=\d+\$)?m=\d+,t=\d+,p=\d+\${_BASE64}{{11,}}\${_BASE64}{{6,}}"
+    rf"\$argon2(?:id|i|d)\$(?:v={_COUNT}\$)?m={_COUNT},t={_COUNT},p={_COUNT}"
+    rf"\$(?={_BASE64}{{11}})(?:{_BASE64}{{4}})+{_UNPADDED_END}?"
+    rf"\$(?={_BASE64}{{6}})(?:{_BASE64}{{4}})+{_UNPADDED_END}?"
 )
 SHA512_CRYPT: Final = re.compile(r"\$6\$(rounds=\d+\$)?[^$]{0,16}\$[./A-Za-z0-9]{86}")
-"""The hash of crypt(3), which only amqtt's FileAuthPlugin verifies."""
+"""The hash of crypt(3), which Python cannot verify. Old files of FileAuthPlugin have it."""
+_OTHER_CRYPT: Final = re.compile(r"\$(1|2[abxy]|5|apr1|y)\$")
+"""How the other usual hashes of crypt(3) and htpasswd begin."""
+
+
+def describe_unknown(stored: str) -> str:
+    """Say why a hash cannot be used, without quoting the hash."""
+    if SHA512_CRYPT.fullmatch(stored) or _OTHER_CRYPT.match(stored):
+        return (
+            "the hash has a format of crypt(3), as from `openssl passwd` or `mkpasswd`, and not of "
+            "Mosquitto: set the password again with `amqtt-durable passwd`"
+        )
+    return "the hash is not a complete $6$, $7$ or argon2 hash"
 
 
 def quick_hash(password: bytes) -> str:

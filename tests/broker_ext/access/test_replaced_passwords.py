@@ -131,3 +131,37 @@ async def test_reload_and_health_say_how_many_checks_remain(monkeypatch, capsys,
             )
         )
         assert await reported() == []
+
+
+@pytest.mark.parametrize("cut", [2, 6])
+async def test_a_reload_names_the_line_of_a_cut_argon2_hash(cut):
+    async with deployed(access=ACCESS) as broker:
+        write("passwd", users("alice") + f"bob:{slow_hash(b'new')[:-cut]}\n")
+        failed = await broker.reload("reload_failed")
+        assert "passwd:2: the hash is not a complete" in str(failed.about)
+
+
+def test_a_known_argon2_hash_can_be_verified_at_any_length():
+    hashes = Hashes()
+    for length in range(4, 40):
+        whole = Argon2Hasher(1, 8, 1, hash_len=length, salt_len=length + 4).hash("pw")
+        assert hashes.knows(whole)
+        for cut in filter(hashes.knows, (whole[:end] for end in range(len(whole)))):
+            assert not hashes.verify(b"pw", cut)
+
+
+async def test_a_check_that_raises_affects_no_other_user(caplog):
+    async with deployed(access=ACCESS) as broker:
+        clients = [await broker.login(name, version=5) for name in (b"alice", b"bob")]
+        carol = await broker.login(b"carol")
+        too_small = slow_hash(b"new").replace("m=8", "m=1")
+        write("passwd", f"alice:{too_small}\nbob:{slow_hash(b'new')}\ncarol:{slow_hash(b'pw')}\n")
+        await broker.reload()
+        for client in clients:
+            await assert_revoked(client)
+        await carol.quiet()
+        reasons = [(await broker.login(one, version=5)).connack.reason for one in (b"alice", b"x")]
+        assert reasons[0] == Reason.SERVER_UNAVAILABLE
+        assert reasons[1] == (await broker.login(b"bob", version=5)).connack.reason != 0
+    assert caplog.text.count("the hash of user 'alice' cannot be verified") == 1
+    assert "Traceback" not in caplog.text
