@@ -166,3 +166,20 @@ def test_all_doubtful_denied_users_are_named_and_can_be_confirmed():
         read_denied_users(write("denied", "\n".join(names)))
     text = "".join(f"{name}  # As Written\n" for name in names)
     assert list(read_denied_users(write("denied", text))) == [name.encode() for name in names]
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        ("topic read a/b # the doors", "a comment cannot follow a filter"),
+        ("topic a/b #doors", "a comment cannot follow a filter"),
+        ("topic read #\t# all", "a comment cannot follow a filter"),
+        ("pattern write a/%u/# // own", "a comment cannot follow a filter"),
+        ("topic read #/a", "must fill a whole level"),
+        ("topic read Pump #3", "must fill a whole level"),
+        ("topic reed #", "the word before the topic filter"),
+    ],
+)
+def test_a_comment_behind_a_filter_is_not_blamed_on_wildcards(line, cause):
+    with pytest.raises(ValueError, match=f"acl:1: .*{cause}"):
+        read_acl(write("acl", line))
