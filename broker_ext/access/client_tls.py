@@ -47,6 +47,17 @@ def client_context(
     return context
 
 
+def tls_failure(error: BaseException | None) -> str:
+    """Return OpenSSL's reason for an error or one of its causes, or "" if TLS has not failed."""
+    reason = ""
+    while error is not None:
+        if isinstance(error, ssl.SSLError):  # aiohttp's subclasses lack the attributes
+            found = getattr(error, "verify_message", None) or getattr(error, "reason", None)
+            reason = found or type(error).__name__
+        error = error.__cause__
+    return reason
+
+
 def _trusting(ca_file: str, ca_path: str) -> ssl.SSLContext:
     if ca_path and not Path(ca_path).is_dir():  # OpenSSL would only notice at the handshake
         raise ValueError(f"tls: ca_path {ca_path}: it is not a directory")

@@ -424,7 +424,8 @@ async def test_tls_is_verified_with_the_given_certificates(tmp_path: Path) -> No
         url = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
         async with webhook(url) as sender:
             sent = await sender.send(outgoing())
-            assert (sent.failure, sent.detail) == (Failure.UNAVAILABLE, "TLS failed")
+            assert sent.failure == Failure.UNAVAILABLE
+            assert sent.detail.startswith("TLS failed: ")
         async with webhook(url, tls=TlsSettings(ca_file=str(certificate))) as sender:
             assert await sender.send(outgoing()) == SendResult()
 
