@@ -64,7 +64,8 @@ MISTAKES = {
     "passwd:2: the hash": OURS + "access: {password_file: passwd}",
     "passwd:2: the hash is": "plugins:\n amqtt.plugins.authentication.FileAuthPlugin:\n"
     "  password_file: passwd",
-    "nobody can log in": OURS + "access: {allow_anonymous: false}",
+    "but lock clients out: nobody can log in": OURS
+    + "access: {allow_anonymous: false}",
     "user_from needs require_certificate": listener("user_from: cn"),
     "require_certificate needs ssl: true": listener("require_certificate: true"),
     "needs a cafile": listener("require_certificate: on") + WITH_TLS.replace("cafile: ca.crt", ""),
@@ -109,6 +110,21 @@ def test_check_config_accepts_unusual_but_valid_files(text, capsys):
 def test_a_listener_without_a_bind_does_not_get_every_interface_from_amqtt():
     config = serving_config({"listeners": {"default": {"type": "external"}, "a": {"type": "ws"}}})
     assert config["listeners"]["a"]["bind"] == "127.0.0.1:1883"
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("stored", ["$6$salt$" + "a./" * 28 + "aa", "$2y$10$" + "a" * 53])
+@pytest.mark.parametrize(
+    ("text", "outcome"),
+    [
+        (OURS + "access: {password_file: passwd}", "cannot start"),
+        (MISTAKES["passwd:2: the hash is"], "would start, but lock clients out"),
+    ],
+)
+def test_check_config_names_a_hash_of_crypt_and_its_effect(stored, text, outcome):
+    write("passwd", users("alice") + f"bob:{stored}")
+    with pytest.raises(CannotServe, match=f"{outcome}: passwd:2: the hash has a format of crypt"):
+        check(text)
 
 
 def test_a_size_may_have_a_fraction():
