@@ -7,6 +7,7 @@ one sentence that ends with its cure. A mistake that only locks clients out is a
 
 import inspect
 import ssl
+from annotationlib import Format
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -110,6 +111,9 @@ class Refusals:
                 )
         yield from self._added_listener()
         for name, listener in self._served.items():
+            yield from self._unverified_certificate(name, listener, tls.get(name))
+            if name in tls:
+                yield from self._failing_handshakes(name, listener, tls[name])
             yield from self._no_login(name, listener, tls.get(name))
             yield from self._ban_lists(name, listener)
             yield from self._certificates(name, tls.get(name))
@@ -158,16 +162,61 @@ class Refusals:
         skips_plugins = options.user_from or options.jwt or self._protection.methods
         if skips_plugins or not any(check.decides_every_name for check in listener.checks):
             yield from _undeclared(AuthRole.BAN_LIST, name, listener)
+        if options.admits_anonymous:  # guests skip the only login, too
+            yield from (
+                f"{type(check.plugin).__name__} may be a login or a ban list, and would not be "
+                f"asked about the guests on listener {name!r}: give the class `verifies_user_name "
+                "= False` if it should block guests too, by returning False, or "
+                "`verifies_user_name = True` if it is a login that guests do not need"
+                for check in listener.checks
+                if check.is_assumed
+            )
+
+    def _unverified_certificate(
+        self, name: str, listener: ListenerProtection, tls: Tls | None
+    ) -> Iterator[str]:
+        """Describe a ``client_cert: required`` that no handshake of the broker would enforce."""
+        config, stated = self._configs[name], self._stated.get(name, {})
+        if config.client_cert != "required" or listener.options.require_certificate:
+            return
+        is_inherited = (
+            name != "default"
+            and "client_cert" not in stated
+            and self._configs["default"].client_cert == "required"
+        )
+        hole = f"listener {name!r} has `client_cert: required`, but would ask for no certificate"
+        if config.type == ListenerType.EXTERNAL:
+            if not is_inherited:
+                yield f"{hole}: remove client_cert, and verify certificates in your own server"
+        elif tls is None and not (is_inherited and stated.get("ssl") is False):
+            yield f"{hole}, because it has no TLS: give it `ssl: true`, or remove client_cert"
+
+    def _failing_handshakes(
+        self, name: str, listener: ListenerProtection, tls: Tls
+    ) -> Iterator[str]:
+        """Describe the TLS options of amqtt with which no client could complete a handshake."""
+        config, options = self._configs[name], listener.options
+        has_ca = config.capath or tls.context.cert_store_stats()["x509"]
+        if config.client_cert == "required" and not has_ca:
+            yield (
+                f"listener {name!r} has `client_cert: required`, but no CA that could verify a "
+                "certificate, so nobody could connect: give the listener a cafile"
+            )
+        if config.max_tls_version == "TLSv1_2" and options.min_tls_version == "1.3":
+            yield (
+                f"listener {name!r} has `max_tls_version: TLSv1_2` and `min_tls_version: 1.3`, so "
+                "nobody could connect: remove one of the two options"
+            )
+        if config.crl_check != "none" and tls.asks_for_certificate and not options.crl_file:
+            yield (
+                f"listener {name!r} has a crl_check, which refuses every certificate without a "
+                f"current CRL: name the CRLs in `crl_file` under access.listeners.{name}, or "
+                "remove crl_check"
+            )
 
     def _certificates(self, name: str, tls: Tls | None) -> Iterator[str]:
         """Listeners that inherit a path from ``default`` share the object with ``default``."""
         config, default = vars(self._configs[name]), vars(self._configs["default"])
-        amqtt_crl = config["crlfile"] or config["crlpath"]
-        if tls is not None and amqtt_crl and config["crl_check"] == "none":
-            yield (
-                f"the CRL {amqtt_crl} would revoke nothing, because listener {name!r} has no "
-                f"crl_check: name the file in `crl_file` under access.listeners.{name} instead"
-            )
         if tls is None:
             if config["certfile"] and not any(
                 other.ssl and other.certfile is config["certfile"]
@@ -189,7 +238,7 @@ class Refusals:
                     f"listener {name!r} has a CA of its own, but would also trust the "
                     f"{inherited[0]} of 'default': give the listener its own {inherited[0]}{null}"
                 )
-        elif crl_file := self._served[name].options.crl_file or amqtt_crl:
+        elif crl_file := self._served[name].options.crl_file:
             yield (
                 f"the CRL {crl_file} would revoke nothing, because listener {name!r} asks for no "
                 f"client certificate: add `require_certificate: true` under access.listeners.{name}"
@@ -359,7 +408,7 @@ def _unused_checks(plugin: object) -> Iterator[str]:
 def _takes_session(method: Any) -> bool:
     """Whether amqtt could call a method. Another one may log its plugin in at some service."""
     try:
-        inspect.signature(method).bind_partial(session=None)
+        inspect.signature(method, annotation_format=Format.STRING).bind_partial(session=None)
     except TypeError, ValueError:
         return False
     return True

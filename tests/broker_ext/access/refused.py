@@ -100,13 +100,19 @@ def jwt(key):
     return {"plugins": {"amqtt.contrib.jwt.UserAuthJwtPlugin": options}}
 
 
+def default(listener, **section):
+    return {"listeners": {"default": listener | section}, "access": LOGIN}
+
+
 def partners(**section):
-    default = {**TLS, "cafile": "ca.crt"}
-    return {"listeners": {"default": default, "partners": TCP | {"capath": "."} | section}}
+    first = {**TLS, "cafile": "ca.crt"}
+    return {"listeners": {"default": first, "partners": TCP | {"capath": "."} | section}}
 
 
 LOGIN = {"password_file": "passwd"}
 ACL = {"acl_file": "acl"}
+GUESTS = {"allow_anonymous": True}
+REQUIRED = TLS | {"client_cert": "required"}
 PROTECTED = {"access": LOGIN | ACL}
 BARE = {ANONYMOUS_PLUGIN: {}}
 FOR_USERS, BY_ID = "user admin\ntopic #", "pattern write doors/%c"
@@ -126,6 +132,8 @@ CHOOSES = "the ACL file acl grants topics by %c, but the clients of listener 'de
 WEB_PAGE = "any web page in a browser could connect to listener 'web'"
 PLAIN_TEXT = "would be used as plain text"
 UNDECLARED = "Bans may be a login or a ban list, .* on listener 'default'"
+FOR_GUESTS = "Bans may be a login or a ban list, and would not be asked about the guests"
+NO_TLS = "`client_cert: required`, but would ask for no certificate, because it has no TLS"
 OWN_CA = "'partners' has a CA of its own, but would also trust the cafile of 'default'"
 
 
@@ -319,6 +327,14 @@ CASES = {
             {"access": {}},
         ],
     ),
+    "ban list beside guests": Case(
+        FOR_GUESTS,
+        {"access": LOGIN | GUESTS, **own(Bans)},
+        [own(DeclaredBans), own(DeclaredLogin), {"access": LOGIN}],
+    ),
+    "only a ban list beside guests": Case(
+        FOR_GUESTS, {"access": GUESTS, **own(Bans)}, [own(DeclaredBans), own(DeclaredLogin)]
+    ),
     "ban list beside certificates": Case(
         UNDECLARED,
         {"listeners": {"default": TLS}, **on("default", **MTLS), **own(Bans)},
@@ -369,6 +385,36 @@ CASES = {
         "ca.crl would revoke nothing",
         {"listeners": {"default": TLS}, **on("default", LOGIN, crl_file="ca.crl")},
         [on("default", LOGIN, crl_file="ca.crl", require_certificate=True)],
+    ),
+    "amqtt's crlfile": Case(
+        "has amqtt's crlfile, .*`crl_file`",
+        default(REQUIRED, crlfile="ca.crl", crl_check="leaf"),
+        [default(REQUIRED) | on("default", LOGIN, crl_file="ca.crl")],
+    ),
+    "amqtt's crlpath": Case("has amqtt's crlpath, .*`crl_file`", default(REQUIRED, crlpath=".")),
+    "amqtt's crl_check": Case(
+        "has a crl_check, which refuses every certificate",
+        default(REQUIRED, crl_check="leaf"),
+        [default(REQUIRED), on("default", LOGIN, crl_file="ca.crl")],
+    ),
+    "client_cert without TLS": Case(
+        NO_TLS, default(TCP, client_cert="required", cafile="ca.crt"), [default(REQUIRED)]
+    ),
+    "client_cert without TLS, inherited": Case(
+        NO_TLS,
+        {"listeners": {"default": {"bind": None, "client_cert": "required"}, "devices": TCP}},
+        [{"listeners": {"default": REQUIRED, "local": TCP | {"ssl": False}}, "access": LOGIN}],
+        STATED,
+    ),
+    "client_cert without a CA": Case(
+        "`client_cert: required`, but no CA",
+        default(CERTFILE, ssl=True, client_cert="required"),
+        [default(REQUIRED), default(CERTFILE, ssl=True, client_cert="required", capath=".")],
+    ),
+    "no common TLS version": Case(
+        "`max_tls_version: TLSv1_2` and `min_tls_version: 1.3`",
+        default(TLS, max_tls_version="TLSv1_2") | on("default", LOGIN, min_tls_version="1.3"),
+        [{"access": LOGIN}, {"listeners": {"default": TLS}}],
     ),
     "inherited CA": Case(
         OWN_CA, partners() | on("partners", LOGIN, **MTLS), [partners(cafile="ca.crt")]

@@ -28,9 +28,10 @@ async def test_a_required_certificate_needs_no_access_option(ca):
         assert await broker.admits(None, tls=ca.issue("device"))
 
 
-async def test_a_checked_crl_revokes_also_after_a_reload(ca):
+async def test_crl_check_works_with_crl_file_also_after_a_reload(ca):
     device = ca.issue("device")
-    async with listening(REQUIRED | {"crlfile": "ca.crl", "crl_check": "leaf"}) as broker:
+    options = {"crl_file": "ca.crl", "allow_anonymous": True}
+    async with listening(REQUIRED | {"crl_check": "chain"}, **options) as broker:
         assert await broker.admits(None, tls=device)
         ca.revoke("device")
         await broker.reload()
@@ -41,9 +42,9 @@ async def test_a_checked_crl_revokes_also_after_a_reload(ca):
 @pytest.mark.parametrize(
     ("listener", "cause"),
     [
-        (REQUIRED | {"crlfile": "ca.crl"}, "revoke nothing, .* has no crl_check"),
-        (REQUIRED | {"crlpath": "."}, "revoke nothing, .* has no crl_check"),
-        (TLS | {"crlfile": "ca.crl", "crl_check": "leaf"}, "revoke nothing, .* asks for no"),
+        (REQUIRED | {"crlfile": "server.key"}, "has amqtt's crlfile"),
+        (TCP | {"crlfile": "ca.crl"}, "has amqtt's crlfile"),
+        ({"type": "external", "client_cert": "required"}, "verify certificates in your own server"),
         (
             TCP | {"ssl": True, "ssl_context": ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)},
             "ssl_context",
@@ -53,6 +54,12 @@ async def test_a_checked_crl_revokes_also_after_a_reload(ca):
 async def test_an_option_without_effect_stops_the_start(listener, cause):
     with pytest.raises(BrokerError, match=cause):
         await listening(listener).__aenter__()
+
+
+async def test_a_proxy_may_verify_a_required_certificate():
+    proxied = {"proxy_from": ["127.0.0.1"], "require_certificate": True, "user_from": "cn"}
+    async with listening(TCP | {"client_cert": "required"}, **proxied) as broker:
+        assert broker.port()
 
 
 async def test_a_plugin_sees_the_server_name_and_no_unwanted_certificate(ca):
