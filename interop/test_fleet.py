@@ -86,7 +86,7 @@ def new_issuer():
     form = serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
     Path("issuer.pub").write_bytes(key.public_key().public_bytes(*form))
     claims = {"iss": ISSUER, "aud": "mqtt", "exp": int(time.time()) + 3600}
-    return lambda user: jwt.encode({**claims, "sub": user}, key, "EdDSA")
+    return lambda user: jwt.encode({**claims, "sub": user}, jwt.Key.load(key, "EdDSA"))
 
 
 def new_password(user):

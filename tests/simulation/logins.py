@@ -14,7 +14,7 @@ _KEY = Ed25519PrivateKey.from_private_bytes(bytes(32))
 
 def token_of(user, expires_s):
     claims = {"iss": _ISSUER, "aud": _AUDIENCE, "sub": user, "exp": expires_s}
-    return jwt.encode(claims, _KEY, "EdDSA").encode()
+    return jwt.encode(claims, jwt.Key.load(_KEY, "EdDSA")).encode()
 
 
 class LoginFiles:

@@ -260,7 +260,7 @@ async def test_a_ban_list_is_no_way_around_amqtts_jwt_plugin(bans):
         assert not await broker.admits(None)
         for password in (None, b"", b"wrong"):
             assert not await broker.admits(b"alice", password=password)
-        signed = jwt.encode({"sub": "alice"}, "k" * 32, "HS256")
+        signed = jwt.encode({"sub": "alice"}, jwt.Key.load("k" * 32, "HS256"))
         assert await broker.admits(b"alice", password=signed.encode())
 
 

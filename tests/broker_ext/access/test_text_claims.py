@@ -28,7 +28,7 @@ async def allowed_topics(folder, claim, plugin=STANDARD, key=SECRET):
         "amqtt.contrib.jwt.UserAuthJwtPlugin": {"secret_key": key, "user_claim": "user"},
         plugin: {"secret_key": SECRET, **CLAIMS},
     }
-    token = jwt.encode({"user": "alice", "topics": claim}, key).encode()
+    token = jwt.encode({"user": "alice", "topics": claim}, jwt.Key.load(key, "HS256")).encode()
     async with running(folder, plugins=plugins) as broker:
         client = await broker.connect(b"a", user=b"alice", password=token, version=5)
         for topic in TOPICS:

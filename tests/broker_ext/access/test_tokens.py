@@ -72,6 +72,7 @@ async def test_each_algorithm_is_verified_and_the_claim_is_the_user(form):
 
 
 @pytest.mark.main_path
+@pytest.mark.filterwarnings("error::jwt.warnings.RemovedInPyjwt3Warning")
 async def test_one_fleet_has_tokens_and_passwords_under_one_acl():
     write("keys", pem("ES256"))
     write("passwd", users("backend", "meter") + users("odd", password=b"eva.maria.1990"))
@@ -115,7 +116,7 @@ async def test_a_bad_token_is_refused_with_its_reason(caplog):
         (token("EdDSA"), "not signed"),
         (b".".join([head, token(sub="backend").split(b".")[1], signature]), "not signed"),
         (jwt.encode(good, None, "none").encode(), "algorithm"),
-        (jwt.encode(good, "s" * 32, "HS256").encode(), "algorithm"),
+        (jwt.encode(good, jwt.Key.load("s" * 32, "HS256")).encode(), "algorithm"),
     ]
     async with deployed(access={"jwt": FROM_FILE, "allow_anonymous": True}) as broker:
         for password, why in cases:
@@ -345,7 +346,8 @@ def test_invalid_jwt_options_are_refused_with_a_reason(options, why):
 async def test_the_start_warns_that_amqtts_plugin_ignores_its_algorithm(algorithm, caplog):
     options = {"secret_key": "s" * 32, "user_claim": "sub", "algorithm": algorithm}
     async with deployed(plugins={"amqtt.contrib.jwt.UserAuthJwtPlugin": options}) as broker:
-        assert await broker.admits(b"a", password=jwt.encode({"sub": "a"}, "s" * 32).encode())
+        signed = jwt.encode({"sub": "a"}, jwt.Key.load("s" * 32, "HS256"))
+        assert await broker.admits(b"a", password=signed.encode())
     assert ("ignores `algorithm: RS256`" in caplog.text) == (algorithm == "RS256")
 
 

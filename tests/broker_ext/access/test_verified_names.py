@@ -35,6 +35,7 @@ from tests.support.cases import nightly_except
 pytestmark = [pytest.mark.promise("P14"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 KEY = "k" * 32
+SIGNER = jwt.Key.load(KEY, "HS256")
 
 
 class Bans(BaseAuthPlugin):
@@ -161,8 +162,8 @@ PROOFS = {
 SECRETS = {
     "wrong": lambda: b"wrong",
     "password": lambda: b"pw",
-    "token of the plugin": lambda: jwt.encode({"sub": "admin"}, KEY).encode(),
-    "token of another user": lambda: jwt.encode({"sub": "sensor"}, KEY).encode(),
+    "token of the plugin": lambda: jwt.encode({"sub": "admin"}, SIGNER).encode(),
+    "token of another user": lambda: jwt.encode({"sub": "sensor"}, SIGNER).encode(),
     "token of the option": lambda: token(sub="admin"),
 }
 VISITORS = [

@@ -98,7 +98,8 @@ async def test_sys_counts_stored_sessions_and_traffic(tmp_path):
 
 def login(user, *topics):
     claims = {"user": user, "topics": topics, "exp": time.time() + 3600}
-    return {"user": user.encode(), "password": jwt.encode(claims, SECRET).encode()}
+    signed = jwt.encode(claims, jwt.Key.load(SECRET, "HS256"))
+    return {"user": user.encode(), "password": signed.encode()}
 
 
 @pytest.mark.parametrize("delay_s", [0, 1])
