@@ -23,6 +23,7 @@ from amqtt.errors import PluginError
 from amqtt.plugins import manager
 
 from broker_ext.plugin.amqtt_config import expanded_options
+from broker_ext.plugin.plugin_options import parse_options
 from broker_ext.system.signals import (
     RELOAD_SIGNALS,
     SIGNALLED_STOP,
@@ -75,6 +76,7 @@ _supervision: Supervision | None = None
 def read_by(plugin: str, config: type, read: Callable[[object], object]) -> None:
     """Make amqtt parse a plugin's options with ``read`` instead of its own parser.
 
+    The options of other plugins pass through ``parse_options``.
     If another version of amqtt reads options differently, nothing is changed.
 
     config: the type of the plugin's options.
@@ -83,10 +85,10 @@ def read_by(plugin: str, config: type, read: Callable[[object], object]) -> None
     """
     theirs = getattr(manager, "from_dict", None)
 
-    def from_dict(data_class: type, data: object, *rest: Any, **named: Any) -> object:
+    def from_dict(data_class: type, data: Any, *rest: Any, **named: Any) -> object:
         assert theirs is not None
         if data_class is not config:
-            return theirs(data_class, data, *rest, **named)
+            return parse_options(data_class, data, lambda *both: theirs(*both, *rest, **named))
         try:
             return read(expanded_options(data, script_config_file()))
         except ValueError as error:
