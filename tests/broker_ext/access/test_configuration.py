@@ -64,8 +64,7 @@ MISTAKES = {
     "passwd:2: the hash": OURS + "access: {password_file: passwd}",
     "passwd:2: the hash is": "plugins:\n amqtt.plugins.authentication.FileAuthPlugin:\n"
     "  password_file: passwd",
-    "but lock clients out: nobody can log in": OURS
-    + "access: {allow_anonymous: false}",
+    "but lock clients out: nobody can log in": OURS + "access: {allow_anonymous: false}",
     "user_from needs require_certificate": listener("user_from: cn"),
     "require_certificate needs ssl: true": listener("require_certificate: true"),
     "needs a cafile": listener("require_certificate: on") + WITH_TLS.replace("cafile: ca.crt", ""),
