@@ -62,7 +62,10 @@ async def test_a_lost_session_is_among_the_losses_and_the_events(remote):
             end = await remote.accept()
             await connected(edge, times)
             end.abort()
-        (loss,) = (await losses(edge.core))["recent"]
+        report = await losses(edge.core)
+        assert not report["last"]["is_certain"]
+        assert not any(report["dropped"].values()), "no message is known to be lost"
+        (loss,) = report["recent"]
         assert (loss["client_id"], loss["code"], loss["reason"]) == (
             "up",
             410,

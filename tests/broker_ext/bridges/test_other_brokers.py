@@ -438,28 +438,3 @@ async def test_an_inbound_pattern_may_be_a_shared_subscription(broker):
         worker = await edge.subscriber(b"worker", b"#")
         await publish(broker, b"all/jobs/1", b"count")
         assert (await worker.next(Publish)).topic == b"jobs/1"
-
-
-async def test_a_broker_that_hangs_up_at_try_private_is_dialled_without(remote, caplog):
-    """RabbitMQ sends no CONNACK. The next connection tries again, in case a proxy has hung up."""
-    async with gateway(remote, version=4) as edge:
-        for number, hang_ups in enumerate([2, 1], 1):
-            for _ in range(hang_ups):
-                end = await remote.dialled()
-                assert end.hello.is_bridge
-                end.abort()
-            end = await remote.accept(present=number > 1)
-            await connected(edge, number)
-            assert not end.hello.is_bridge
-            end.abort()
-    assert "refuses try_private" in caplog.text
-
-
-async def test_try_private_is_kept_through_disconnects_once_it_was_accepted(remote):
-    async with gateway(remote, version=4) as edge:
-        end = await remote.accept()
-        await connected(edge)
-        for _ in range(4):
-            end.abort()
-            end = await remote.dialled()
-            assert end.hello.is_bridge

@@ -65,6 +65,7 @@ OF_REMOTE = {
     "passes_invalid": [None, True, True],
     "downloads": [None] * 7 + ["exact"],
     "knows_bridges": [None] * 7 + [False],
+    "names_refusal": [None, False],
 }
 assert OF_REMOTE.keys() == HABITS.keys()
 FEATURES = {

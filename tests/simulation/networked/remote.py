@@ -37,6 +37,7 @@ NO_LOCAL, AS_PUBLISHED = 0x04, 0x08
 HABITS = {
     "version_max": 5,  # of MQTT
     "knows_bridges": True,  # it takes Mosquitto's mark of a bridge, and then echoes nothing
+    "names_refusal": True,  # else it hangs up at a protocol level that it lacks, as RabbitMQ does
     "has_retain": True,
     "downloads": "all",  # "exact": a filter with a wildcard gets no retained messages (RabbitMQ)
     "dislikes": "",  # a "topic", a "control" character or a "size": see ``is_disliked``
@@ -185,12 +186,13 @@ class _Peer(asyncio.Protocol):
 
     def _connect(self, hello):
         self._hello, remote = hello, self._remote
-        if hello.client_id == BRIDGE:
+        if hello.client_id in (BRIDGE, b""):  # a probe has no client id
             self._habits = remote.habits
         if reason := self._refusal():
             self._shows("a refused CONNECT")
             version = min(hello.version, self._habits["version_max"])
-            self._endpoint.write(encode(Connack(session_present=False, reason=reason), version))
+            if reason != 1 or self._habits["names_refusal"]:
+                self._endpoint.write(encode(Connack(session_present=False, reason=reason), version))
             self.hang_up()
             return
         if (old := remote.sessions.get(hello.client_id)) is not None and old.peer is not None:
@@ -223,6 +225,8 @@ class _Peer(asyncio.Protocol):
         hello, habits = self._hello, self._habits
         if hello.version > habits["version_max"] or hello.is_bridge > habits["knows_bridges"]:
             return 1
+        if not hello.client_id:
+            return 0x8C if self._is_5 else 2
         wants_retain = self._is_5 and hello.will is not None and hello.will.retain
         return 0x9A if wants_retain and not habits["has_retain"] else 0
 
