@@ -1,7 +1,5 @@
 """A bridge keeps its backlog when the operator edits a pattern, or renames the bridge."""
 
-from unittest.mock import AsyncMock
-
 import pytest
 
 from broker_ext.config.bridges import BRIDGE_PREFIX, bridges_settings
@@ -368,7 +366,7 @@ async def test_a_deleted_message_that_nobody_needed_is_no_loss(broker, remote, d
         assert await there.payloads(2) == [b"first", b"last"]
         assert await losses(edge) == events(edge, "skipped") == []
         # The filter state does note the deletions, as for a sink that starts in the past.
-        edge.assert_no_false_loss = AsyncMock()
+        edge.noted_deletion = 3  # b"superseded"
 
 
 @CHANGES
