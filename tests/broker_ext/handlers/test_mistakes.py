@@ -20,7 +20,7 @@ async def app():
 @pytest.mark.parametrize(
     ("topic_filter", "options", "warns"),
     [
-        ("sensors/{device}", {}, True),
+        ("sensors/{device}", {}, False),
         ("sensors/<int:device>/x", {}, True),
         ("sensors/*", {}, True),
         ("sensors/+/aa:bb/#", {}, False),
