@@ -68,14 +68,17 @@ except JournalError as error:
 """
 
 
-@pytest.mark.parametrize("writes", [False, True])
-def test_a_copy_during_a_transaction_lets_no_other_writer_in(journal, writes):
+@pytest.mark.parametrize(
+    ("writes", "answer"), [(True, b"keeps the file locked"), (False, b"entered")]
+)
+def test_only_a_write_keeps_other_writers_out_even_during_a_copy(journal, writes, answer):
     command = [sys.executable, "-c", WRITER, journal.path]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         other.stdout.readline()
         with journal.transaction(writes=writes):
+            journal.db.execute("SELECT * FROM commands").fetchall()
             copy_folder(journal)
-            assert b"keeps the file locked" in other.communicate(b"\n")[0]
+            assert answer in other.communicate(b"\n")[0]
 
 
 def test_a_closed_journal_leaves_no_log_and_no_descriptor(journal):
