@@ -118,25 +118,28 @@ class ConnackWatch:
     window: the session's deliveries in flight.
     keep_alive_s: the Keep Alive that the client asked for. A Server Keep Alive does not count,
         because it is in the CONNACK that the client may have lost.
+    present: the CONNACK's Session Present flag.
     is_read: the client is known, or presumed, to have read the CONNACK.
     is_answered: a packet other than DISCONNECT has arrived after the CONNACK was sent.
     """
 
     def __init__(
-        self, record: Record, inbound: set[int], window: Window, keep_alive_s: int
+        self, record: Record, inbound: set[int], window: Window, keep_alive_s: int, *, present: bool
     ) -> None:
         self.is_read = False
         self.is_answered = False
         self._record = record
         self._inbound = inbound
         self._window = window
+        self._present = present
         self._earlier_ids = set(inbound) if record.notice.is_reset else set()
         """The unreleased QoS 2 packet ids of earlier connections, while a reset is reported.
 
         A client may discard its state at each Session Present 0 [MQTT5-3.2.2-5], and reuse these
         ids. So such an id marks a retransmission only in a PUBLISH with DUP, and only until the
         CONNACK counts as read. A bridge keeps its in-flight messages, but never has such ids,
-        because its first PUBLISH clears the notice.
+        because its first PUBLISH clears the notice. At Session Present 1, the client keeps its
+        state, and so does the broker.
         """
         self._is_active = False
         """The client has subscribed or published."""
@@ -200,7 +203,7 @@ class ConnackWatch:
         self._count_connection()
         if packet.qos == 2 and packet.packet_id in self._earlier_ids:
             self._earlier_ids.discard(packet.packet_id)
-            if not packet.dup:
+            if not (packet.dup or self._present):
                 self._release(packet.packet_id)
 
     def _release(self, packet_id: int) -> None:
@@ -210,7 +213,7 @@ class ConnackWatch:
     def _confirm(self) -> None:
         """Clear what CONNACK has reported. From now on the session is present [MQTT-3.1.2-4]."""
         self.is_read = True
-        if self._earlier_ids:
+        if self._earlier_ids and not self._present:
             while self._earlier_ids:
                 self._release(self._earlier_ids.pop())
             self._record.collect()  # without the notice, these ids would hide new messages

@@ -12,7 +12,7 @@ from broker_ext.client import Outcome, session_status
 from broker_ext.sessions import plugin_subscriptions
 from broker_ext.sessions.connack import IS_BRIDGE, REPORT_BYTES_MIN, REPORTS_MAX, UNANSWERED_MAX
 from broker_ext.sessions.peer import Grant
-from broker_ext.wire import Properties, Property, Pubcomp, Publish, Pubrec, Pubrel
+from broker_ext.wire import Properties, Property, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from tests.broker_ext.shards.in_process import sharded
 from tests.support.mqtt import running
 
@@ -81,6 +81,27 @@ async def test_a_reading_in_flight_arrives_once(broker):
     await meter.next(Pubrec)
     await meter.next(Pubcomp)
     assert await backend.payloads(1) == [b"1"]
+    await backend.quiet()
+
+
+@pytest.mark.promise("P5")
+@pytest.mark.parametrize(("flags", "payload"), [(8, b"1"), (0, b"1"), (0, b"new")])
+async def test_packet_ids_outlast_the_end_of_the_report(broker, flags, payload):
+    """The meter acknowledges a command before it resends its reading, or reuses the packet id."""
+    backend = await broker.subscriber(b"backend", b"readings")
+    meter = await subscribe_again(broker)
+    meter.send(Publish(2 << 1, b"readings", 7, b"1"))
+    await meter.next(Pubrec)
+    await meter.cut()
+    assert await backend.payloads(1) == [b"1"]
+    backend.send(Publish(1 << 1, b"cmd", 1, b"open"))
+    await backend.next(Puback)
+    meter = await broker.connect(b"meter", version=5)
+    assert await meter.payloads(1) == [b"open"]
+    meter.send(Publish(flags | 2 << 1, b"readings", 7, payload))
+    await meter.next(Pubrec)
+    if payload == b"new":
+        assert await backend.payloads(1) == [payload]
     await backend.quiet()
 
 
