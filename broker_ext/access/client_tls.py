@@ -12,6 +12,7 @@ from pathlib import Path
 
 from broker_ext.access.tls import explain_refused_key
 from broker_ext.config.text_files import existing_file
+from storage.system.paths import is_dir
 
 
 def client_context(
@@ -59,7 +60,11 @@ def tls_failure(error: BaseException | None) -> str:
 
 
 def _trusting(ca_file: str, ca_path: str) -> ssl.SSLContext:
-    if ca_path and not Path(ca_path).is_dir():  # OpenSSL would only notice at the handshake
+    try:
+        is_usable = not ca_path or is_dir(Path(ca_path))
+    except OSError as error:
+        raise ValueError(f"tls: ca_path {ca_path}: {error.strerror}") from None
+    if not is_usable:  # OpenSSL would only notice at the handshake
         raise ValueError(f"tls: ca_path {ca_path}: it is not a directory")
     try:
         return ssl.create_default_context(cafile=ca_file or None, capath=ca_path or None)

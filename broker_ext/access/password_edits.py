@@ -18,6 +18,7 @@ from pwdlib.hashers.argon2 import Argon2Hasher
 from broker_ext.access.hashes import quick_hash
 from broker_ext.config.text_files import BLANKS, read_text
 from storage.system.files import sync_file, write_file
+from storage.system.paths import exists
 from storage.system.platform import native
 
 GENERATED_BYTES: Final = 16
@@ -106,7 +107,7 @@ def editing(file: Path) -> Iterator[PasswordLines]:
     file = file.resolve()  # replace the target of a symbolic link, not the link
     try:
         with native.edit_lock(file):
-            before = read_text(file) if file.exists() else ""
+            before = read_text(file) if exists(file) else ""
             _must_be_password_file(file, before)
             lines = PasswordLines(before)
             yield lines
@@ -134,7 +135,7 @@ def _save(file: Path, content: bytes) -> None:
     try:
         write_file(file, content)
     except OSError as error:
-        if error.errno not in _NOT_REPLACEABLE or not file.exists():
+        if error.errno not in _NOT_REPLACEABLE or not exists(file):
             raise
         _overwrite(file, content)
 

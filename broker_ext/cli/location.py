@@ -19,6 +19,7 @@ from typer.models import CommandInfo
 from broker_ext.admin.client import readiness
 from broker_ext.admin.errors import CannotOperate, NoBroker
 from broker_ext.config.data_directory import DATA_VARIABLE, DEFAULT_DATA, default_data
+from storage.system.paths import exists
 
 ConfigOption = Annotated[
     Path | None,
@@ -81,15 +82,23 @@ def _located(command: Callable[..., Any], *, takes_config: bool) -> Callable[...
     return run
 
 
+def _is_missing(data: Path) -> bool:
+    """Whether a directory is known to be missing. The command itself reports any other error."""
+    try:
+        return not exists(data)
+    except OSError:
+        return False
+
+
 def _hint(error: CannotOperate, data: Path, config: Path | None) -> str:
     """Return advice if a command may have failed because it ran in the wrong working directory."""
     if data.is_absolute() or str(data) not in str(error):
         return ""
     if config is None:
-        is_missing = data == DEFAULT_DATA and not data.exists()
+        is_missing = data == DEFAULT_DATA and _is_missing(data)
         advice = f"name the data directory with --config, --data or {DATA_VARIABLE}"
         return advice if is_missing else ""
-    if data.exists() and not isinstance(error, NoBroker):
+    if not (_is_missing(data) or isinstance(error, NoBroker)):
         return ""
     return (
         f"the path {str(data)!r} is relative to the working directory: if the broker "
@@ -126,7 +135,7 @@ class _ConfigFile:
         This applies only if the data directory is missing from the working directory. A stopped
         store beside the file is never chosen, because that would be a guess.
         """
-        if self._file is None or self.data().is_absolute() or self.data().exists():
+        if self._file is None or self.data().is_absolute() or not _is_missing(self.data()):
             return
         folder = self._file.absolute().parent
         try:

@@ -12,6 +12,8 @@ from typing import Final
 
 import webencodings
 
+from storage.system.paths import is_dir
+
 FILE_BYTES_MAX: Final = 64 << 20
 """About 500,000 lines of a password file."""
 NAMED_LINES_MAX: Final = 100
@@ -29,7 +31,12 @@ def is_path(value: str | Path) -> bool:
     """Whether an option's value may be quoted. A secret may stand in place of its file (P13)."""
     path = os.path.expanduser(value)  # noqa: PTH111 - pathlib raises for an unknown user
     directory = os.path.dirname(path)  # noqa: PTH120 - pathlib drops the "." of "./name"
-    has_directory = bool(directory.strip("/")) and os.path.isdir(directory)  # noqa: PTH112 - pathlib raises for a long name
+    try:
+        has_directory = bool(directory.strip("/")) and is_dir(Path(directory))
+    except PermissionError:  # an absolute path then begins with a real directory
+        has_directory = Path(path).is_absolute()
+    except OSError, ValueError:  # such as a secret that is too long for a name
+        has_directory = False
     return has_directory or os.path.lexists(path) or path.endswith(_SUFFIXES)
 
 

@@ -5,6 +5,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
+from storage.system.paths import exists
+
 IN_THE_IMAGE: Final = "/mosquitto/"
 """Where Mosquitto's image has its configuration and its data."""
 HINT: Final = "If Mosquitto ran in a container, pass each volume as --volume HOST:CONTAINER"
@@ -30,7 +32,7 @@ class Volumes(NamedTuple):
                     f"--volume {volume}: expected HOST:CONTAINER, such as ./mosquitto:/mosquitto"
                 )
             source = Path(host).expanduser().absolute()
-            if not source.exists():
+            if not exists(source):
                 raise ValueError(
                     f"--volume {volume}: {source} does not exist. For a named volume, give the"
                     " Mountpoint that `docker volume inspect` prints"
@@ -59,7 +61,7 @@ class Volumes(NamedTuple):
         inside = _inside(directory)
         mounted = {container.name for container, _ in self.mounts if container.parent == inside}
         on_host = self.on_host(directory)
-        if mounted and not on_host.exists():
+        if mounted and not exists(on_host):
             return mounted
         return mounted | {path.name for path in on_host.iterdir()}
 

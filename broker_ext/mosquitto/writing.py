@@ -41,6 +41,7 @@ from storage.maintenance.files import (
     replacing,
 )
 from storage.rows.meta import Identity
+from storage.system.paths import exists, matching
 
 WORKSPACE: Final = "importing"
 SESSIONS_AT_ONCE: Final = 500
@@ -51,7 +52,7 @@ _DELIVERY_BYTES: Final = 200
 
 def must_be_empty(data: Path) -> None:
     """Raise StoreUnusable if a directory has a store."""
-    if data.exists() and files_in(data):
+    if exists(data) and files_in(data):
         raise StoreUnusable(
             str(data), "the directory already holds a store: name another directory with --data"
         )
@@ -83,7 +84,7 @@ def write_store(
         make_directory_for(data, workspace)
         try:
             log = asyncio.run(_Writer(open_store(kind, workspace, keyring=keyring), plan).run(step))
-            if any(workspace.glob("*-wal")):
+            if matching(workspace, "*-wal"):
                 raise StoreFull(f"{data}: the write-ahead log could not be copied into the store")
             database_file(workspace, kind).rename(incoming)
         finally:

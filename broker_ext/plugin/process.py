@@ -32,6 +32,7 @@ from broker_ext.system.signals import (
     reset_child_signals,
 )
 from storage.system.forks import CALLED_IN_CHILD
+from storage.system.paths import is_file
 from storage.system.threads import LastingExecutor, is_main_thread
 
 log = logging.getLogger("amqtt_durable.seam")
@@ -209,7 +210,7 @@ def script_config_file() -> Path | None:
     parser.add_argument("-c", type=Path)
     parser.add_argument("-d", action="store_true")
     file: Path | None = parser.parse_known_args()[0].c
-    return file if file is not None and file.is_file() else None
+    return file if file is not None and is_file(file) else None
 
 
 def reload_on_hangup(reload: Callable[[], None]) -> None:

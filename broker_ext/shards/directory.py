@@ -21,6 +21,7 @@ from storage.api.errors import StoreUnusable
 from storage.disk.ownership import open_own
 from storage.disk.store import FILES
 from storage.system.files import make_directory, write_file
+from storage.system.paths import exists, is_dir, matching
 
 MANIFEST: Final = "shards.json"
 LABEL: Final = "shard.json"
@@ -72,8 +73,11 @@ def shard_directory(data: Path, index: int) -> Path:
 
 
 def has_log(data: Path) -> bool:
-    """Return whether a data directory contains a shared log. With a cluster, it does not."""
-    return any((data / NATS / LOG).glob("*/streams/*"))
+    """Return whether a data directory contains a shared log. With a cluster, it does not.
+
+    Raises OSError.
+    """
+    return any(matching(account / "streams", "*") for account in matching(data / NATS / LOG, "*"))
 
 
 def read_manifest(data: Path) -> ShardsManifest | None:
@@ -150,7 +154,7 @@ def _check_shard(data: Path, manifest: ShardsManifest, index: int, *, is_replica
     directory, wanted = shard_directory(data, index), ShardLabel(manifest.id, index, manifest.count)
     if (label := read_label(directory)) is not None:
         _compare(directory, label, wanted)
-    elif directory.is_dir():
+    elif is_dir(directory):
         if not _is_empty(directory):
             raise _refusal(
                 directory,
@@ -175,7 +179,7 @@ def _check_new(data: Path) -> None:
             "the store has no shards: start the broker without shards, or run "
             "`amqtt-durable split` first",
         )
-    for directory in sorted(data.glob("shard-*")):
+    for directory in sorted(matching(data, "shard-*")):
         if has_store(directory):
             raise _refusal(data, f"{directory.name} has a store, but {MANIFEST} is missing")
 
@@ -203,7 +207,7 @@ def _only_a_shard(label: ShardLabel) -> str:
 def has_store(directory: Path) -> bool:
     """Return whether a directory has a database. Raises StoreUnusable."""
     try:
-        return any((directory / name).exists() for name in FILES.values())
+        return any(exists(directory / name) for name in FILES.values())
     except OSError as error:
         raise StoreUnusable(str(directory), f"it cannot be read: {error.strerror}") from error
 
@@ -225,7 +229,7 @@ def prepare_layout(data: Path, count: int, *, is_replica: bool = False) -> Shard
     Raises StoreUnusable, OSError.
     """
     manifest = check_layout(data, count, is_replica=is_replica)
-    if (data / NATS / RETIRED).exists():
+    if exists(data / NATS / RETIRED):
         raise _refusal(data, "`amqtt-durable rekey` has not finished: run it again")
     if manifest is None:
         return write_layout(data, count)

@@ -32,6 +32,7 @@ from storage.disk.ownership import open_own, open_regular
 from storage.disk.space import DiskSpace
 from storage.disk.support import DEFAULT_PAGE_BYTES, PAGE_SIZES
 from storage.system.files import sqlite_uri
+from storage.system.paths import matching
 
 _PAGE_SIZE_FIELD: Final = slice(16, 18)
 """Where the file's header has the page size, as a big-endian number."""
@@ -59,7 +60,7 @@ def page_bytes_of(file: Path) -> int:
 
 def remove_copy(file: Path) -> bool:
     """Delete what a conversion has left. Returns whether there was anything. Raises OSError."""
-    leftovers = list(file.parent.glob(f"{file.name}{_COPY_SUFFIX}*"))
+    leftovers = matching(file.parent, f"{file.name}{_COPY_SUFFIX}*")
     for leftover in leftovers:
         leftover.unlink()
     return bool(leftovers)

@@ -31,6 +31,7 @@ import webencodings
 
 from storage.api.errors import KeysUnusable
 from storage.system.files import make_directory, write_file
+from storage.system.paths import exists
 from storage.system.platform import native
 
 KEY_BYTES: Final = 32
@@ -182,7 +183,7 @@ def add_key(file: Path, key_id: str) -> None:
         make_directory(target.parent)
         with native.edit_lock(target):  # or a concurrent call would drop this key
             before = f"{_VERSION_LINE}{VERSION}\n"
-            if target.exists():
+            if exists(target):
                 before, keys = _read(file)
                 if keys.get(key_id) is not None:
                     raise KeysUnusable(str(file), f"it has a key {key_id} already")

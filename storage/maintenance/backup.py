@@ -61,6 +61,7 @@ from storage.rows.meta import (
     read_format,
 )
 from storage.system.files import make_directory, sqlite_uri, sync_directory, sync_file, write_file
+from storage.system.paths import exists, is_dir, matching
 from storage.system.platform import native
 
 SYNC_PAGES: Final = 4096
@@ -220,7 +221,7 @@ def building_backup(target: Path) -> Iterator[Path]:
     target = target.absolute()
     if os.path.ismount(target):
         raise StoreUnusable(str(target), "the directory is a mount point: name a subdirectory")
-    if target.exists() and (not target.is_dir() or any(target.iterdir())):
+    if exists(target) and (not is_dir(target) or any(target.iterdir())):
         raise StoreUnusable(
             str(target), "the target is not an empty directory: name a new directory"
         )
@@ -306,7 +307,7 @@ def restore(
     manifest = Manifest.read(backup)
     kind: Kind = "lmdb" if manifest.kind == "lmdb" else "sqlite"
     # A copy of a backup that a broker has served still has the manifest, but is a store by now.
-    if not any(data.glob(f"*{SIDECAR}")):
+    if not matching(data, f"*{SIDECAR}"):
         must_not_be_a_backup(data)
     with replacing(data, kind) as incoming:
         if files_in(data) and keep_in is None:

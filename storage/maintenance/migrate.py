@@ -23,6 +23,7 @@ from storage.maintenance.files import (
     replacing,
     silent,
 )
+from storage.system.paths import exists
 
 
 def migrate(
@@ -47,7 +48,7 @@ def migrate(
     """
     data = data.resolve()
     goal = data if to_data is None else to_data.resolve()
-    if not database_file(data, source).exists():
+    if not exists(database_file(data, source)):
         reason = f"the database in it is of kind {kind_in(data)}, not {source}"
         raise StoreUnusable(str(data), reason)
     with replacing(goal, target) as incoming, ExitStack() as opened:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
+from storage.system.paths import exists
 from storage.system.platform import native
 
 _UNSUPPORTED: Final = (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL)
@@ -42,7 +43,7 @@ def make_directory(directory: Path, mode: int = 0o700) -> None:
     The name of an existing directory is synced too: whoever created it may not have done so.
     """
     directory = directory.resolve()
-    if not directory.parent.exists():
+    if not exists(directory.parent):
         make_directory(directory.parent, 0o777)
     native.create_directory(directory, mode)
     try:
@@ -79,7 +80,7 @@ def write_file(
     temporary.unlink(missing_ok=True)
     try:
         if create is None:
-            fd = native.create_private(temporary, like=file if file.exists() else None)
+            fd = native.create_private(temporary, like=file if exists(file) else None)
         else:
             fd = create(temporary)
         with os.fdopen(fd, "wb") as out:

@@ -17,6 +17,7 @@ from storage.maintenance.files import (
     must_not_be_a_backup,
 )
 from storage.rows.meta import OLDEST_READ_FORMAT, Identity
+from storage.system.paths import matching
 from storage.upgrade.convert import convert, open_old
 from storage.upgrade.directory import why_new_generation
 from storage.upgrade.layouts import IDENTITY, format_of
@@ -81,5 +82,5 @@ def readable_copy(data: Path, scratch: Path, keyring: Keyring | None, step: Step
         return
     file = database_file(data, kind_in(data))
     with locked(data):
-        for part in (file, *data.glob(f"{file.name}-wal")):
+        for part in (file, *matching(data, f"{file.name}-wal")):
             shutil.copyfile(part, scratch / part.name)

@@ -40,6 +40,7 @@ from storage.maintenance.files import (
 from storage.maintenance.inspect import read_sidecar
 from storage.rows.meta import FORMAT, Identity
 from storage.system.files import rename
+from storage.system.paths import exists
 from storage.upgrade.convert import convert, open_old
 from storage.upgrade.layouts import OldStore
 
@@ -121,7 +122,7 @@ def why_new_generation(old: OldStore, data: Path) -> str:
 def _is_committed(data: Path, kind: Kind) -> bool:
     verified = data / WORKSPACE / VERIFIED
     sidecar, _ = read_sidecar(data, kind)
-    return sidecar is not None and verified.exists() and sidecar.inode == verified.stat().st_ino
+    return sidecar is not None and exists(verified) and sidecar.inode == verified.stat().st_ino
 
 
 def _build(
@@ -149,7 +150,7 @@ def _must_be_closed(file: Path) -> None:
     SQLite removes its write-ahead log when the last connection closes. A remaining log would be
     missing from the preserved old file, and would corrupt the new file.
     """
-    if file.with_name(f"{file.name}-wal").exists():
+    if exists(file.with_name(f"{file.name}-wal")):
         raise StoreUnavailable(f"{file} is open in another program: close it, and start again")
 
 
@@ -158,7 +159,7 @@ def _keep_old(file: Path, old_format: int) -> Path:
     _must_be_closed(file)
     directory = file.with_name(f"format-{old_format}")
     numbers = count(2)
-    while (kept := directory / file.name).exists():
+    while exists(kept := directory / file.name):
         if kept.samefile(file):
             return directory
         directory = file.with_name(f"format-{old_format}.{next(numbers)}")

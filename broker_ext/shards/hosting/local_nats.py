@@ -31,6 +31,7 @@ from storage.disk.ownership import open_own
 from storage.disk.space import RESERVE_BYTES_MAX
 from storage.log.servers import QUESTION
 from storage.system.files import make_directory, write_file
+from storage.system.paths import exists
 
 HOST: Final = "127.0.0.1"
 USER: Final = "shard"
@@ -158,7 +159,7 @@ class LocalNats:
 
     def _keep_reserve(self) -> None:
         with suppress(OSError):  # the next look tries again
-            is_whole = self._reserve.exists() and self._reserve.stat().st_size >= RESERVE_BYTES
+            is_whole = exists(self._reserve) and self._reserve.stat().st_size >= RESERVE_BYTES
             if not is_whole and shutil.disk_usage(self._directory).free > SPARE_BYTES:
                 _allocate(self._reserve, RESERVE_BYTES)
 

@@ -56,6 +56,7 @@ from storage.maintenance.files import (
 from storage.rows.kv import WriteTxn
 from storage.rows.meta import StoreCounters
 from storage.system.files import make_directory, rename, sync_directory, write_file
+from storage.system.paths import exists, is_dir, matching
 
 _SHARDS: Final = "shard-*"
 
@@ -154,7 +155,7 @@ def restore_shard(
         what = "a broker without shards" if found is None else describe(found)
         reason = f"it is a backup of {what}, and {data} is {describe(label)}"
         raise StoreUnusable(str(source), reason)
-    if not data.exists():
+    if not exists(data):
         make_directory_for(data.absolute().parent, data)
     restored = backup.restore(source, data, keep_in=keep_in, step=step, renew_old=renew_old)
     _write(data / LABEL, label)
@@ -187,7 +188,7 @@ def restore_shards(
         must_not_be_a_backup(directory)
     with ExitStack() as held:
         held.enter_context(locked(data))
-        parts = [path for path in (*sorted(data.glob(_SHARDS)), data / NATS) if path.is_dir()]
+        parts = [path for path in (*sorted(matching(data, _SHARDS)), data / NATS) if is_dir(path)]
         for directory in parts:
             held.enter_context(locked(directory))
         old = [directory for directory in (data, *parts) if _has_content(directory)]
@@ -200,7 +201,7 @@ def restore_shards(
             workspace = _workspace_in(data / shard.name, held)
             copy, _ = backup.restore(shard, workspace, keep_in=None, step=step, renew_old=renew_old)
             restored.append(copy)
-        if is_with_log := (source / NATS).exists():
+        if is_with_log := exists(source / NATS):
             step("restoring the shared log")
             restore_log(source, _workspace_in(data / NATS, held))
         kept = _set_aside(data, old, keep_as or "")
@@ -214,7 +215,7 @@ def restore_shards(
 
 
 def _has_content(directory: Path) -> bool:
-    return bool(files_in(directory)) or (directory / LOG).exists()
+    return bool(files_in(directory)) or exists(directory / LOG)
 
 
 def _workspace_in(directory: Path, held: ExitStack) -> Path:
@@ -222,7 +223,7 @@ def _workspace_in(directory: Path, held: ExitStack) -> Path:
 
     A missing ``directory`` is created too, and is removed again if it stays empty.
     """
-    if not directory.exists():
+    if not exists(directory):
         make_directory_for(directory.parent, directory)
         held.callback(_remove_if_empty, directory)
     workspace = directory / WORKSPACE
@@ -245,7 +246,7 @@ def _set_aside(data: Path, old: list[Path], keep_as: str) -> list[Path]:
     """
     kept = []
     for directory in dict.fromkeys([data, *old] if old else []):
-        files = [*files_in(directory), *directory.glob(LABEL), *directory.glob(MANIFEST)]
+        files = [*files_in(directory), *matching(directory, LABEL), *matching(directory, MANIFEST)]
         if files:
             keep(files, directory / keep_as)
             kept.append(directory / keep_as)
@@ -253,7 +254,7 @@ def _set_aside(data: Path, old: list[Path], keep_as: str) -> list[Path]:
     for directory in old:
         for file in files_in(directory):
             file.unlink()
-        if (directory / LOG).exists():
+        if exists(directory / LOG):
             make_directory_for(directory, directory / keep_as)
             rename(directory / LOG, directory / keep_as / LOG)
             kept.append(directory / keep_as)

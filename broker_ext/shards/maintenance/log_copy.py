@@ -16,6 +16,7 @@ from storage.api.errors import StoreCorrupt, StoreLocked
 from storage.disk.ownership import open_own, open_regular
 from storage.maintenance.files import locked, make_directory_for
 from storage.system.files import sync_directory, write_file
+from storage.system.paths import is_dir
 
 DIGESTS: Final = "sha256.json"
 CHUNK_BYTES: Final = 1 << 20
@@ -52,7 +53,7 @@ def _copy_tree(source: Path, target: Path) -> dict[str, str]:
     make_directory_for(target.parent, target)
     digests: dict[str, str] = {}
     for path in sorted(source.iterdir()):
-        if path.is_dir() and not path.is_symlink():
+        if is_dir(path) and not path.is_symlink():
             below = _copy_tree(path, target / path.name)
             digests |= {f"{path.name}/{name}": digest for name, digest in below.items()}
         else:

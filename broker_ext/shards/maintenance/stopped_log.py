@@ -23,6 +23,7 @@ from storage.engine import states
 from storage.maintenance.files import database_file, kind_in, locked, open_database, opened_with
 from storage.rows.kv import Database, ReadTxn, Space, WriteTxn
 from storage.system.files import rename, sync_directory
+from storage.system.paths import exists
 
 type _Answers = dict[tuple[bytes, int], dict[int, int]]
 """One shard's ``PollAnswer.subscribers``, by log id and record number."""
@@ -100,7 +101,7 @@ def retire_log(data: Path, keyring: Keyring | None) -> None:
             raise StoreUnusable(str(data), f"{finding}: {advice}")
         with locked(data / NATS):
             rename(data / NATS / LOG, retired)
-    if not retired.exists():
+    if not exists(retired):
         return
     with ExitStack() as held:
         databases = []

@@ -45,6 +45,7 @@ from storage.maintenance.files import (
 from storage.rows.kv import ReadTxn, Space
 from storage.rows.meta import read_counters, read_identity
 from storage.system.files import make_directory, sync_directory, sync_file
+from storage.system.paths import exists, is_dir
 
 WORKSPACE: Final = "splitting"
 _HARMLESS: Final = frozenset({"lock", "lost+found", f"{MANIFEST}.new"})
@@ -81,7 +82,7 @@ def split(
         for directory in (data, *shards):
             held.enter_context(locked_unchanged(directory))
         _must_be_empty(target)
-        if not target.exists():
+        if not exists(target):
             make_directory(target.absolute().parent, 0o777)
             make_directory_for(data, target)
         held.enter_context(locked(target))
@@ -114,9 +115,9 @@ def _must_be_possible(data: Path, directories: Sequence[Path], count: int) -> No
 
 
 def _must_be_empty(target: Path) -> None:
-    if not target.exists() or is_unfinished(target, "split"):
+    if not exists(target) or is_unfinished(target, "split"):
         return
-    if not target.is_dir() or any(path.name not in _HARMLESS for path in target.iterdir()):
+    if not is_dir(target) or any(path.name not in _HARMLESS for path in target.iterdir()):
         raise StoreUnusable(
             str(target), "the target is not an empty directory: name a new directory"
         )
@@ -126,7 +127,7 @@ def _remove_stores(target: Path) -> None:
     """Remove the workspace and the shards from a target that is marked as unfinished."""
     shards = (shard_directory(target, index) for index in range(SHARDS_MAX))
     for directory in (target / WORKSPACE, *shards):
-        if directory.exists():
+        if exists(directory):
             shutil.rmtree(directory)
     sync_directory(target)
 

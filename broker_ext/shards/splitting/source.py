@@ -34,6 +34,7 @@ from storage.maintenance.files import (
 from storage.maintenance.inspect import read_sidecar
 from storage.rows.kv import Database, ReadTxn
 from storage.rows.meta import Identity, MetaDamaged, read_applied
+from storage.system.paths import exists, matching
 from storage.upgrade.convert import convert, open_old
 
 
@@ -41,7 +42,7 @@ from storage.upgrade.convert import convert, open_old
 def locked_unchanged(directory: Path) -> Iterator[None]:
     """Lock a data directory without writing a pid to it. Raises StoreLocked, OSError."""
     file = directory / "lock"
-    if file.exists():
+    if exists(file):
         with os.fdopen(open_regular(file), "rb") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -92,7 +93,7 @@ def copy_source(directory: Path, scratch: Path, keyring: Keyring | None, step: S
     make_directory_for(scratch.parent, scratch)
     _copy_file(original, file)
     for suffix in ("-wal", "-journal"):
-        if (part := original.with_name(original.name + suffix)).exists():
+        if exists(part := original.with_name(original.name + suffix)):
             _copy_file(part, scratch / part.name)
     try:
         _upgrade_if_old(file, kind, keyring, directory, step)
@@ -130,7 +131,7 @@ def _upgrade_if_old(
             old.unlock(keyring, str(directory))
             step(f"converting the copy from format {old.FORMAT}")
             convert(old, upgraded, Identity(*old.identity), keyring=keyring, step=step)
-        for path in file.parent.glob(f"{file.name}*"):
+        for path in matching(file.parent, f"{file.name}*"):
             path.unlink()
         upgraded.rename(file)
 
