@@ -191,7 +191,7 @@ def test_one_program_grows_from_the_tutorial_to_the_unit(terminals, tmp_path, mo
     laptop, server = tmp_path / "laptop", tmp_path / "server"
     for folder in (laptop, server, tmp_path / "etc/systemd/system", tmp_path / "opt/amqtt-durable"):
         folder.mkdir(parents=True)
-    *on_the_laptop, production = ((PAGES / f"{page}.md").read_text() for page in PATH)
+    _, *on_the_laptop, production = ((PAGES / f"{page}.md").read_text() for page in PATH)
     reader = Reader(tmp_path, terminals)
 
     monkeypatch.chdir(laptop)
@@ -205,7 +205,7 @@ def test_one_program_grows_from_the_tutorial_to_the_unit(terminals, tmp_path, mo
         shutil.copy(file, server)
     monkeypatch.chdir(server)
     installation, first_device = production.split("## 4. ")
-    reader.follow(installation)
+    reader.follow(installation.partition("# Create the environment")[2])  # see test_install.py
     with service(reader, "amqtt-durable") as embedded:
         embedded.send_signal(signal.SIGHUP)
         reader.follow(first_device)

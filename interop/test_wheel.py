@@ -23,6 +23,7 @@ DIAGNOSIS = "tests/broker_ext/cli/test_diagnosis.py"
 HOSTED = "interop/test_hosted_programs.py"
 HTTP = "tests/broker_ext/cli/test_http_plugin.py"
 INLINE = "interop/test_inline_manual.py"
+INSTALL = "interop/test_install.py"
 LOGIN = "tests/broker_ext/access/test_login_function.py"
 MODEL = "interop/test_troubles.py::test_the_model_rejects_each_bad_payload_and_ignores_other_fields"
 PATH = "interop/test_path.py"
@@ -59,6 +60,7 @@ RUN_BY = {
         ],
     ),
     "frameworks": (4, [HOSTED, "interop/test_django.py"]),
+    "install": (2, [INSTALL]),
     "libraries": (1, ["interop/test_offline_member.py"]),
     "logins": (4, [PATH]),
     "metrics": (1, [CLI]),
@@ -77,7 +79,7 @@ RUN_BY = {
         ],
     ),
     "mqtt": (1, [CLI]),
-    "production": (6, [PATH]),
+    "production": (7, [INSTALL, PATH]),
     "proxies": (1, [ACCESS, f"{BROWSER}::test_nginx_runs_as_the_manual_prints_it"]),
     "receiving": (5, [PATH, INLINE, MODEL]),
     "replay": (1, [PATH]),
@@ -144,7 +146,7 @@ def test_the_manual_runs_from_a_wheel(tmp_path, capfd):
     assert subprocess.check_output(where, cwd=copy, text=True).startswith(str(packages))
     check_types(python, tmp_path)
     run = [python, "-m", "pytest", "-n0", *MANUAL_TESTS]
-    subprocess.run(run, cwd=copy, check=True)
+    subprocess.run(run, cwd=copy, env=os.environ | {"TESTS_WHEEL": str(wheel)}, check=True)
     for skipped in re.findall(r"^SKIPPED .*", capfd.readouterr().out, re.MULTILINE):
         warnings.warn(skipped, stacklevel=1)  # pytest hides the output of a test that passes
 
