@@ -663,6 +663,10 @@ class OutboxReads(Protocol):
         """Count the waiting messages of a queue by ``destination``. Each message costs a read."""
         ...
 
+    async def waiting_messages(self, queue: bytes) -> list[Message]:
+        """Return a queue's waiting messages by id, without bodies. Each message costs a read."""
+        ...
+
     async def first_expiry_ms(self) -> int:
         """Return the earliest deadline of all waiting messages, or FOREVER_MS."""
         ...

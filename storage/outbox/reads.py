@@ -54,6 +54,14 @@ def receivers(txn: ReadTxn, queue: bytes) -> dict[bytes, int]:
     return Counter(row.destination for row in _waiting_rows(txn, queue))
 
 
+def _waiting_rows(txn: ReadTxn, queue: bytes) -> Iterator[MessageRow]:
+    """Yield the undamaged waiting messages of a queue."""
+    packed = txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + queue)
+    if packed is not None:
+        due = txn.scan(Space.OUTBOX_DUE, packed, U64.pack(int.from_bytes(packed, "big") + 1))
+        yield from _sound_rows(txn, (key for key, _ in due))
+
+
 def waiting(txn: ReadTxn, queue: bytes) -> WaitingCounts:
     """Count the undamaged waiting messages of a queue."""
     new: list[int] = []
@@ -61,6 +69,12 @@ def waiting(txn: ReadTxn, queue: bytes) -> WaitingCounts:
     for row in _waiting_rows(txn, queue):
         (retries if row.failure else new).append(row.body_bytes)
     return WaitingCounts(len(new), sum(new), len(retries), sum(retries))
+
+
+def waiting_messages(txn: ReadTxn, queue: bytes) -> list[Message]:
+    """Return the undamaged waiting messages of a queue by id, without their bodies."""
+    rows = sorted(_waiting_rows(txn, queue), key=lambda row: row.id)
+    return [row.message(queue, None) for row in rows]
 
 
 def first_expiry_ms(txn: ReadTxn) -> int:
@@ -189,6 +203,9 @@ class Reads:
 
     async def receivers(self, queue: bytes) -> dict[bytes, int]:
         return await self._read(lambda txn: receivers(txn, queue))
+
+    async def waiting_messages(self, queue: bytes) -> list[Message]:
+        return await self._read(lambda txn: waiting_messages(txn, queue))
 
     async def first_expiry_ms(self) -> int:
         return await self._read(first_expiry_ms)

@@ -440,6 +440,11 @@ class OutboxModel:
         waiting = (one for one in self._messages(queue) if one.state is State.WAITING)
         return Counter(one.destination for one in waiting)
 
+    def waiting_messages(self, queue: bytes) -> list[Message]:
+        """See storage.outbox.OutboxReads."""
+        waiting = (one for one in self._messages(queue) if one.state is State.WAITING)
+        return sorted(one._replace(message=None, said=b"") for one in waiting)
+
     def first_expiry_ms(self) -> int:
         """See storage.outbox.OutboxReads."""
         return min((at_ms for at_ms, _ in self._deadlines()), default=FOREVER_MS)
