@@ -17,6 +17,7 @@ from typing import Final
 from broker_ext.handlers.calls import FunctionCaller
 from broker_ext.handlers.crashes import CrashCounts, crash_key
 from broker_ext.handlers.declaration import Handler
+from broker_ext.handlers.first_error import FirstError
 from broker_ext.handlers.monitor import HandlerMonitor
 from broker_ext.handlers.policy import Action, HandlerPolicy, Job, meaning_of
 from broker_ext.inline.errors import MessagesLost
@@ -47,6 +48,7 @@ class LossTeller:
         clock: Clock,
         *,
         started_ms: int,
+        first_error: FirstError,
     ) -> None:
         self._handler = handler
         self._policy = policy
@@ -54,6 +56,7 @@ class LossTeller:
         self._crashes = crashes
         self._clock = clock
         self._started_ms = started_ms
+        self._first_error = first_error
         self._crash_key = crash_key(handler.name, "on_loss")
         self._failures = 0
         self._postponed: tuple[int, ProgramNotice] | None = None
@@ -102,6 +105,7 @@ class LossTeller:
             is_outage = meaning_of(error, self._handler) is Action.WAIT
             waits = is_outage and clock.now_ms() < until_ms and not policy.is_stopping
             self._monitor.on_loss_failed(error, waits=waits)
+            self._first_error.note(self._handler, error)
             if not waits:
                 return False
             await asyncio.sleep(policy.wait_for_outage(job))

@@ -6,5 +6,7 @@ For the pytest fixtures ``mqtt_broker`` and ``durable_broker``, add
 
 from broker_ext.testing.broker import BackgroundBroker
 from broker_ext.testing.isolation import isolated
+from broker_ext.testing.letters import HandlerDeadLetter, dead_letters
+from broker_ext.testing.message import FakeMessage
 
-__all__ = ["BackgroundBroker", "isolated"]
+__all__ = ["BackgroundBroker", "FakeMessage", "HandlerDeadLetter", "dead_letters", "isolated"]

@@ -9,6 +9,7 @@ import pytest
 from broker_ext.admin.health import Health
 from broker_ext.admin.problems import problems as report
 from broker_ext.handlers import blocking, monitor, rejected_topics
+from broker_ext.handlers.status import HandlerState
 from storage.commit import duration
 from tests.broker_ext.inline.programs import Readings, add, idle, look, problems, publish, queue
 from tests.support.waiting import TIMEOUT_S, until
@@ -190,3 +191,26 @@ async def test_the_disk_is_blamed_only_for_time_in_which_the_event_loop_runs(bro
     commit.release()
     await idle(broker)
     assert problems(broker) == {}
+
+
+async def test_idle_looks_at_a_dead_letter_that_follows_its_look(broker, monkeypatch):
+    handlers, may_reject = broker.core.handlers, asyncio.Event()
+
+    async def reject(message):
+        if message.payload == b"19":  # the last dead letter of a burst
+            await may_reject.wait()
+        message.reject("bad")
+
+    await add(broker, reject)
+    await publish(broker, *range(20))
+    (runner,) = handlers.runners.values()
+    await until(lambda: runner.monitor.status().dead_letters == 19)
+
+    async def look_too_early(look=handlers.look):
+        await look()
+        may_reject.set()
+        await until(lambda: runner.is_idle)
+
+    monkeypatch.setattr(handlers, "look", look_too_early)
+    await idle(broker)
+    assert runner.monitor.status().state is HandlerState.REJECTING
