@@ -77,5 +77,5 @@ async def test_wait_on_must_not_hide_reject_on(app, caplog):
 async def test_a_test_logs_the_text_of_an_exception(app, caplog):
     app.handler("app", "s/#")(lambda message: float(message.payload))
     await app.publish("s/1", "2,5")
-    await app.handlers_idle()
+    await app.handlers_idle(raise_errors=False)
     assert "could not convert string to float" in caplog.text
