@@ -17,8 +17,9 @@ A bridge shows its inbound messages only while one of these edits is open.
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import product
 from typing import Final, NamedTuple
 
 from broker_ext.config.bridges import BRIDGE_PREFIX, REMOTE
@@ -112,14 +113,24 @@ class ReplacedFilters:
         self._problems = problems
         self._edits: dict[str, FilterEdit] = {}
 
-    async def start(self, settings: Settings) -> None:
-        """Compare the filters with those of the last start. Raises StoreError."""
+    async def start(
+        self, settings: Settings, moves: Mapping[str, Iterable[tuple[str, str]]]
+    ) -> None:
+        """Compare the filters with those of the last start. Raises StoreError.
+
+        moves: the renames of this start in their order, under "sink" and "bridge".
+        """
         if settings.is_further_shard:
             return
         store = self._router.committer.store
         stored = await FILTER_EDITS.read(store) or {}
+        renamed = dict(stored)
+        for kind, names in moves.items():
+            for (old, new), way in product(names, ("", INBOUND)):
+                if moved := renamed.pop(f"${kind}/{old}{way}", None):
+                    renamed[f"${kind}/{new}{way}"] = moved
         for name, filters in _configured(settings):
-            before = stored.get(name) or FilterEdit(await _recorded(store, name) or filters)
+            before = renamed.get(name) or FilterEdit(await _recorded(store, name) or filters)
             edit = self._edits[name] = before.edited(filters)
             if name.endswith(INBOUND):
                 self._report_inbound(name, edit)

@@ -182,12 +182,12 @@ async def test_another_user_does_not_get_the_backlog(remote, client_id):
         assert (await backlog(edge), await backlog(edge, RENAMED)) == (1, 0)
 
 
-@pytest.mark.parametrize("other", [{"pattern": "log/#"}, {"remote_prefix": "b/"}], ids=str)
-async def test_another_bridge_to_the_same_hub_leaves_the_backlog_alone(broker, remote, other):
+async def test_a_renamed_bridge_parks_what_its_patterns_do_not_match(broker, remote):
     async with gateway(remote) as edge:
         await publish(edge, b"out/a", b"x")
-        await edge.restart(bridges=renamed(remote, OUT | other))
-        assert (await backlog(edge), await backlog(edge, RENAMED)) == (1, 0)
+        await edge.restart(bridges=renamed(remote, *patterns("log/#")))
+        assert (await backlog(edge, RENAMED), await backlog(edge, RENAMED + PARKED_OUT)) == (0, 1)
+        await edge.restart(bridges=bridged(remote.port))
         there = await broker.subscriber(b"b", b"#")
         await edge.restart(bridges=bridged(broker.port))
         assert await there.payloads(1) == [b"x"]

@@ -1,0 +1,130 @@
+"""Gives a renamed sink its position, its outbox queue and its dead letters.
+
+``history.renames`` has the rule. To apply it, one state lists the sinks of the last run. A URL may
+be as secret as the credentials, so the state has only a salted digest of both.
+"""
+
+import logging
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from broker_ext.config.sinks import SinkSettings
+from broker_ext.history.followers import records_of
+from broker_ext.history.renames import (
+    DestinationProfile,
+    plan_renames,
+    record_moves,
+    salted,
+    spare_name,
+)
+from broker_ext.routing.router import Router
+from storage.api import SINK_PREFIX, StateKind
+from storage.api.errors import RecordDamaged
+from storage.api.outbox import RenameQueue
+
+if TYPE_CHECKING:
+    from broker_ext.sinks.dispatcher import Destination
+
+log = logging.getLogger("amqtt_durable.sinks")
+
+
+class SinkIdentity(NamedTuple):
+    """What identifies a sink apart from its name.
+
+    account: the salted digest of ``Destination.account``.
+    start: the option of that name.
+    """
+
+    account: bytes
+    filters: tuple[str, ...]
+    start: str | int
+
+
+IDENTITIES: Final = StateKind[dict[str, SinkIdentity]](b"\0sink-accounts", dict[str, SinkIdentity])
+
+
+class SinkRenames:
+    """Follows the renames at a start, and stores what will reveal the next renames.
+
+    senders: the senders of the configured sinks, by name. They have read their files.
+    """
+
+    def __init__(
+        self, router: Router, configured: Sequence[SinkSettings], senders: Mapping[str, Destination]
+    ) -> None:
+        self._router = router
+        self._committer = router.committer
+        self._configured = {one.name: one for one in configured}
+        self._senders = senders
+        self._stored: dict[str, SinkIdentity] = {}
+
+    async def follow(self) -> list[tuple[str, str]]:
+        """Move what is stored, and return each move as (old name, new name). Raises StoreError.
+
+        Each move is one commit, after which the stored identities describe the stored names. So the
+        next start completes an interrupted swap.
+        """
+        self._stored = await IDENTITIES.read(self._committer.store) or {}
+        plan = plan_renames(_profiles(self._stored), _profiles(self._configured), self._may_follow)
+        spares: dict[str, str] = {}
+        moves: list[tuple[str, str]] = []
+        for name in plan.displaced:
+            if await self._move(name, spare := spare_name(name, await self._used_names())):
+                spares[name] = spare
+                moves.append((name, spare))
+        for old, new in plan.new_names.items():
+            if await self._move(source := spares.get(old, old), new):
+                moves.append((source, new))
+                log.info("sink %r takes over the backlog of %r", new, old)
+        self.note_accounts()
+        return moves
+
+    def note_accounts(self) -> None:
+        """Store the identities of the configured sinks. Call this again after a reload."""
+        identities = {
+            name: SinkIdentity(self._digest(name, name), one.filters, one.start)
+            for name, one in self._configured.items()
+        }
+        if identities != self._stored:
+            self._store(identities)
+
+    def _digest(self, old: str, new: str) -> bytes:
+        """Return the digest of a configured sink's account, with the salt of a stored name."""
+        earlier = self._stored[old].account if old in self._stored else b""
+        return salted(self._senders[new].account, earlier)
+
+    def _may_follow(self, old: str, new: str) -> bool:
+        """A new name with a new ``start`` asks for the history again, and so is a new sink."""
+        was = self._stored[old]
+        replays = new not in self._stored and self._configured[new].start not in ("head", was.start)
+        return not replays and self._digest(old, new) == was.account
+
+    async def _used_names(self) -> set[str]:
+        store = self._committer.store
+        names = [one.client_id async for one in records_of(store, SINK_PREFIX)]
+        names += (one.queue for one in await store.outbox.backlog())
+        return {*self._configured, *(one.removeprefix(SINK_PREFIX).decode() for one in names)}
+
+    async def _move(self, old: str, new: str) -> bool:
+        names = old.encode(), new.encode()
+        try:
+            ops = await record_moves(self._router, *(SINK_PREFIX + one for one in names))
+        except RecordDamaged:  # the start reports the damage when it reads the record again
+            return False
+        if not ops:
+            return False
+        for op in (*ops, RenameQueue(*names)):
+            self._committer.submit(op)
+        others = dict(self._stored)
+        others[new] = others.pop(old)
+        self._store(others)
+        await self._committer.barrier(fails_if_full=True)
+        return True
+
+    def _store(self, identities: dict[str, SinkIdentity]) -> None:
+        self._stored = identities
+        self._committer.submit(IDENTITIES.put(identities))
+
+
+def _profiles(sinks: Mapping[str, SinkIdentity | SinkSettings]) -> dict[str, DestinationProfile]:
+    return {name: DestinationProfile(frozenset(one.filters)) for name, one in sinks.items()}

@@ -1,0 +1,264 @@
+"""A renamed sink keeps its backlog and its dead letters, and no other account gets them."""
+
+from dataclasses import replace
+from itertools import count
+
+import pytest
+
+from broker_ext.admin.outbox import outbox_reissue
+from broker_ext.admin.parked import outbox_parked
+from broker_ext.config.sinks import BridgeSettings, WebhookSettings
+from broker_ext.metrics.problem_kinds import ProblemKind
+from broker_ext.sinks.renaming import IDENTITIES
+from storage.api import SINK_PREFIX, DropState
+from tests.broker_ext.interrupted_start import crash_at_commit
+from tests.broker_ext.sinks.receiver import Answer, Receiver
+from tests.broker_ext.sinks.steps import backlog, dead_letters, done, drained, publish, record
+from tests.broker_ext.sinks.webhooks import bodies
+from tests.support.mqtt import running
+from tests.support.ports import free_port
+from tests.support.retention import run_retention
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.thorough
+
+
+@pytest.fixture
+async def endpoint():
+    """An endpoint that is down until the test starts it."""
+    receiver = Receiver()
+    yield receiver
+    await receiver.stop()
+
+
+def hook(endpoint, name, *filters, path="", **more):
+    options = {"body": "raw", "workers": 1, "outstanding": 2} | more
+    return WebhookSettings(
+        name=name, filters=filters or ("t/#",), url=endpoint.url + path, **options
+    )
+
+
+async def queue(broker, *payloads, topic=b"t/1"):
+    await publish(broker, *payloads, topic=topic)
+    await drained(broker)
+
+
+async def queued(broker, *names):
+    """Return the size of each sink's backlog, in the history and in the outbox."""
+    await drained(broker)
+    counts = []
+    for name in names:
+        outbox = await backlog(broker, name)
+        history = await broker.store.backlog(SINK_PREFIX + name.encode())
+        counts.append(outbox.waiting + outbox.claimed + history.messages)
+    return counts
+
+
+async def parked(broker):
+    await drained(broker)
+    return {row["name"]: row["messages"] for row in await outbox_parked(broker.core)}
+
+
+def by_path(endpoint):
+    found = {}
+    for request in endpoint.requests:
+        found.setdefault(request.target[-1], []).append(request.body)
+    return found
+
+
+@pytest.mark.main_path
+@pytest.mark.parametrize("names", [["crm"], ["crm", "erp"], ["crm", "erp", "crm"]], ids=str)
+async def test_a_renamed_webhook_delivers_its_backlog_once_and_in_order(endpoint, backend, names):
+    async with running(backend, sinks=(hook(endpoint, "erp"),)) as broker:
+        sent = [b"1", b"2", b"3", b"4"]
+        await queue(broker, *sent)
+        for name in names:
+            await broker.restart(sinks=(hook(endpoint, name, "t/#", "more/#", timeout=5),))
+            await queue(broker, name.encode())
+            sent.append(name.encode())
+        await endpoint.start()
+        await broker.restart()
+        await done(broker, len(sent), name)
+        assert bodies(endpoint) == sent
+        assert [one.queue for one in await broker.store.outbox.backlog()] == [name.encode()]
+        assert await record(broker, "erp" if name == "crm" else "crm") is None
+        assert await broker.store.losses() == []
+
+
+async def test_dead_letters_follow_a_rename_with_their_ids(endpoint, backend):
+    endpoint.answers.append(Answer(422))
+    await endpoint.start()
+    async with running(backend, sinks=(hook(endpoint, "erp"),)) as broker:
+        await queue(broker, b"rejected")
+        (letter,) = await until(lambda: dead_letters(broker, "erp"))
+        await broker.restart(sinks=(hook(endpoint, "crm"),))
+        assert (await outbox_reissue(broker.core, message_id=letter.id, actor="a"))[
+            "queue"
+        ] == "crm"
+        first, again = await endpoint.count(2)
+        assert (again.body, again.event_id) == (first.body, first.event_id)
+
+
+@pytest.mark.parametrize(
+    "change", ["path", "header", "header_file", "secret_file", "no digest", "later", "start"]
+)
+async def test_the_backlog_stays_under_the_former_name(endpoint, tmp_path, change):
+    token, secret = tmp_path / "token", tmp_path / "secret"
+    for file in token, secret:
+        file.write_text("of the first tenant")
+    files = {"header_files": {"Authorization": str(token)}, "secret_file": str(secret)}
+    async with running(sinks=(hook(endpoint, "erp", **files),)) as broker:
+        await queue(broker, b"1", b"2", b"3")
+        more = {}
+        match change:
+            case "path":
+                more = {"path": "b"}
+            case "header":
+                more = {"headers": {"X-Tenant": "b"}}
+            case "header_file" | "secret_file":
+                (token if change == "header_file" else secret).write_text("of the second tenant")
+            case "no digest":  # as in a store of an earlier release
+                await broker.core.committer.apply(DropState(IDENTITIES.prefix))
+            case "later":
+                await broker.restart(sinks=())
+            case "start":
+                more = {"start": broker.core.committer.last}
+        await broker.restart(sinks=(hook(endpoint, "crm", **files, **more),))
+        assert (await parked(broker), await queued(broker, "crm")) == ({"erp": 3}, [0])
+
+
+async def test_a_reloaded_token_counts_and_is_not_stored(endpoint, tmp_path):
+    (token := tmp_path / "token").write_text("old-token")
+    files = {"header_files": {"Authorization": str(token)}}
+    async with running(sinks=(hook(endpoint, "erp", **files),)) as broker:
+        await queue(broker, b"1")
+        token.write_text("new-token")
+        assert broker.core.sinks.reload() == {}
+        await broker.restart(sinks=(hook(endpoint, "crm", **files),))
+        assert (await parked(broker), await queued(broker, "crm")) == ({}, [1])
+        stored = await broker.store.state(IDENTITIES.prefix)
+        assert b"crm" in stored
+        assert b"token" not in stored
+
+
+@pytest.mark.parametrize(
+    ("change", "follows"),
+    [
+        ({"topic_prefix": "a/", "client_id": "other"}, True),
+        ({"username": "b"}, False),
+        ({"port": free_port()}, False),
+    ],
+)
+async def test_a_bridge_sink_follows_its_address_and_account(change, follows):
+    hub = BridgeSettings(
+        name="a", filters=("t/#",), host="127.0.0.1", port=free_port(), username="a"
+    )
+    async with running(sinks=(hub,)) as broker:
+        await queue(broker, b"1")
+        await broker.restart(sinks=(replace(hub, name="b", **change),))
+        assert await queued(broker, "a", "b") == ([0, 1] if follows else [1, 0])
+
+
+# Each sink is written as its name, the path of its URL, and the first levels of its filters.
+@pytest.mark.parametrize(
+    ("before", "after", "backlogs"),
+    [
+        pytest.param("ax1 bx2", "dx2 cx13", {"c": 1, "d": 2}, id="filters choose"),
+        pytest.param("ax1", "bx1 cx1", {"a": 1}, id="two heirs"),
+        pytest.param("ax1 bx1", "cx1", {"a": 1, "b": 1}, id="two formers"),
+        pytest.param("ax1 bx1", "ax1 cx1", {"a": 1, "c": 1}, id="one twin renamed"),
+        pytest.param("ax1", "ax12 bx3", {"a": 1}, id="a second sink"),
+        pytest.param("ax1 by2", "bx1 ay2", {"b": 1, "a": 2}, id="swap"),
+        pytest.param("ax1 by2", "bx13 ay23", {"b": 1, "a": 2}, id="swap and edits"),
+        pytest.param("ax1 by2 cz3", "bx1 cy2 az3", {"b": 1, "c": 2, "a": 3}, id="ring"),
+        pytest.param("ax1 by2", "ay1 bx2", {"a": 1, "b": 2}, id="corrected URLs"),
+        pytest.param("ax1 by2", "ay1", {"a": 1, "b": 2}, id="corrected URL and a removal"),
+        pytest.param("ax1 by2", "ay2", {"a.former": 1, "a": 2}, id="a name is taken"),
+        pytest.param("ax1", "ay1 bx1 cx1", {"a.former": 1}, id="a name is taken, two heirs"),
+    ],
+)
+async def test_each_backlog_stays_with_its_account(endpoint, before, after, backlogs):
+    def sinks(text):
+        return tuple(
+            hook(endpoint, name, *(f"{level}/#" for level in levels), path=path)
+            for name, path, *levels in text.split()
+        )
+
+    async with running(sinks=sinks(before)) as broker:
+        for level in (1, 2, 3):
+            await queue(broker, *[b"x"] * level, topic=b"%d/t" % level)
+        configured = {one.name for one in sinks(after)}
+        names = sorted({"a.former", *"abcd"})
+        for _ in range(2):
+            await broker.restart(sinks=sinks(after))
+            assert await queued(broker, *names) == [backlogs.get(name, 0) for name in names]
+            assert (await parked(broker)).keys() == backlogs.keys() - configured
+
+
+async def test_the_next_start_completes_an_interrupted_swap(endpoint, backend):
+    def named(first, second):
+        return hook(endpoint, first, "1/#", path="x"), hook(endpoint, second, "2/#", path="y")
+
+    names = "ab"
+    async with running(backend, sinks=named(*names)) as broker:
+        await queue(broker, b"x", b"x", b"x", topic=b"1/t")
+        await queue(broker, b"y", topic=b"2/t")
+        for nth in count(1):
+            names = names[::-1]
+            await broker.stop()
+            is_interrupted = await crash_at_commit(broker, nth, sinks=named(*names))
+            await broker.start()
+            assert (await queued(broker, *names), await parked(broker)) == ([3, 1], {})
+            if not is_interrupted:
+                break
+        assert nth > 8
+        await endpoint.start()
+        await broker.restart()
+        await endpoint.count(4)
+        assert by_path(endpoint) == {"x": [b"x"] * 3, "y": [b"y"]}
+
+
+async def test_giving_the_former_name_to_its_replacement_ends_the_warning(endpoint, backend):
+    other = {"headers": {"Authorization": "new"}}
+    async with running(backend, sinks=(hook(endpoint, "erp"),)) as broker:
+        await queue(broker, b"1", b"2", b"3")
+        await broker.restart(sinks=(hook(endpoint, "crm", "t/#", "more/#", **other),))
+        await queue(broker, b"4", b"5", b"6", topic=b"more/1")
+        assert await parked(broker) == {"erp": 3}
+        await endpoint.start()
+        await broker.restart(sinks=(hook(endpoint, "erp", "t/#", "more/#", **other),))
+        await queue(broker, b"7")
+        await done(broker, 7, "erp")
+        assert b"".join(sorted(bodies(endpoint))) == b"1234567"
+        assert (await parked(broker), await record(broker, "crm")) == ({}, None)
+        await broker.restart(sinks=(hook(endpoint, "erp", "other/#", **other),))
+        head = broker.core.committer.last
+        await queue(broker, b"nobody needs this")
+        assert broker.core.committer.last == head
+
+
+async def test_a_filter_that_is_mistyped_in_a_rename_is_reported(endpoint):
+    async with running(sinks=(hook(endpoint, "erp"),)) as broker:
+        await broker.restart(sinks=(hook(endpoint, "crm", "tt/#"),))
+        await queue(broker, b"missed")
+        (problem,) = broker.core.events.problems.of(
+            "$sink/crm", broker.clock.now_ms(), is_online=False
+        )
+        assert problem.kind is ProblemKind.FILTER_UNMATCHED
+
+
+async def test_an_expired_message_is_no_loss_after_a_rename(endpoint, backend):
+    async with running(backend, sinks=(hook(endpoint, "erp"),)) as broker:
+        await queue(broker, b"1", b"2", b"3")
+        await publish(broker, b"expired", topic=b"t/1", expires_ms=broker.clock.now_ms() + 1000)
+        await queue(broker, b"last")
+        for _ in range(3):
+            broker.clock.advance(ms=100_000)
+            await run_retention(broker.core)
+        assert b"expired" not in await broker.history()
+        await endpoint.start()
+        await broker.restart(sinks=(hook(endpoint, "crm"),))
+        await done(broker, 4, "crm")
+        assert bodies(endpoint) == [b"1", b"2", b"3", b"last"]
+        assert await broker.store.losses() == []
+        assert broker.core.sinks.sinks[0].metrics.gaps == 0
