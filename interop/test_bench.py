@@ -179,6 +179,7 @@ def test_the_handlers_benchmark_measures_a_whole_application(arguments, names):
     [
         "--databases sqlite --sync-ms 0 --applications batch --jobs backlog latency",
         "--databases sqlite --sync-ms 5 --applications handler subscribe paho",
+        "--databases sqlite --sync-ms 0 --applications batch typed expert",
         "--databases postgresql --sync-ms 0 --applications raising expert --one-statement",
     ],
 )
@@ -187,6 +188,14 @@ def test_the_databases_benchmark_counts_the_rows_of_each_application(arguments):
     command = [sys.executable, "-m", "interop.bench.databases", *f"{arguments} {sizes}".split()]
     rows = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
     assert {name for name, *_ in rows} == APPLICATIONS.keys() & arguments.split()
+    assert all(float(first.replace(",", "")) > 0 for _, first, *_ in rows)
+
+
+def test_the_payloads_benchmark_measures_both_kinds_of_handler():
+    sizes = "--bytes 50 --seconds 0.1 --repeat 1"
+    command = [sys.executable, "-m", "interop.bench.payloads", *sizes.split()]
+    rows = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
+    assert [name for name, *_ in rows] == ["json.loads", "typed"] * 2
     assert all(float(first.replace(",", "")) > 0 for _, first, *_ in rows)
 
 

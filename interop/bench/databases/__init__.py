@@ -9,7 +9,8 @@ Jobs:
 Applications, which all use the same SQL statements:
 
     batch       a plain `def` with batch=500, which calls `reject()` for a bad payload
-    raising     the same, but a bad payload raises
+    typed       the same with `payload=`. Devices then send JSON, and the others call `json.loads`
+    raising     like batch, but a bad payload raises
     handler     a plain `def` that commits each reading
     concurrent  the same with concurrency=16
     subscribe   a loop over `subscribe().batch(1000, timeout=0.5)`

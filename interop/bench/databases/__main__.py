@@ -17,7 +17,9 @@ from interop.bench.turns import compare_in_turns
 def _stacks(database: str, arguments: argparse.Namespace) -> list[Stack]:
     stacks = []
     for name in arguments.applications:
-        source = programs.source(name, database, one_statement=arguments.one_statement)
+        source = programs.source(
+            name, database, one_statement=arguments.one_statement, is_json=arguments.json
+        )
         if name in programs.OWN:
             stacks += own_stacks(name, source, arguments, can_attach=name != "subscribe")
         elif paho := paho_stack(name, source, arguments):
@@ -34,7 +36,7 @@ def _start(
     readings = exits.enter_context(closing(Table(database, address)))
     started = RunningStack(exits, stack, address)
     fleet = exits.enter_context(closing(Fleet(started.port)))
-    devices = Devices(fleet, arguments.devices, arguments.bad)
+    devices = Devices(fleet, arguments.devices, arguments.bad, sends_json=arguments.json)
     run = Run(devices, readings, started, arguments.seconds, arguments.backlog)
     run.warm_up()
     return run
@@ -53,13 +55,16 @@ def _arguments() -> argparse.Namespace:
     add("--databases", nargs="+", choices=DATABASES, default=DATABASES, help="[both]")
     add("--sync-ms", nargs="+", type=float, default=[5, 0], help="0 is this disk's own  [5 0]")
     add("--bad", type=float, default=0, help="the share of payloads that cannot be parsed  [0]")
+    add("--json", action="store_true", help="send JSON, as for the application typed")
     add("--one-statement", action="store_true", help="insert a list without executemany")
     add("--devices", type=int, default=500, help="[500]")
     add("--backlog", type=int, default=50_000, help="readings of the job backlog  [50,000]")
     add("--seconds", type=float, default=1, help="of each turn  [1]")
     add("--repeat", type=int, default=15, help="rounds  [15]")
     add_stack_arguments(parser)
-    return parser.parse_args()
+    arguments = parser.parse_args()
+    arguments.json |= "typed" in arguments.applications
+    return arguments
 
 
 def main() -> None:

@@ -22,19 +22,22 @@ BACKLOG_S: Final = 10
 POLL_S: Final = 0.05
 LAST_ROWS_POLL_S: Final = 0.02
 QUIET_PER_S: Final = 20
+JSON_READING: Final = b'{"number": %d, "celsius": 21.5, "humidity": 48, "ok": true}'
 
 
 class Devices:
     """Devices with one QoS 1 reading in flight each.
 
     bad_share: the share of payloads that cannot be parsed.
+    sends_json: the payloads are JSON, instead of binary.
     good: how many of the published readings have to become rows.
     """
 
-    def __init__(self, fleet: Fleet, count: int, bad_share: float) -> None:
+    def __init__(self, fleet: Fleet, count: int, bad_share: float, *, sends_json: bool) -> None:
         self.fleet = fleet
         self.good = 0
         self._bad_share = bad_share
+        self._sends_json = sends_json
         self._chance = random.Random(1)  # noqa: S311
         clients = fleet.connect("device", count)
         self._topics = {client: b"f/%d/up" % n for n, client in enumerate(clients)}
@@ -48,7 +51,12 @@ class Devices:
             while self._idle and self.good < good_max:
                 client, is_bad = self._idle.popleft(), self._chance.random() < self._bad_share
                 # The first reading is retained, because `subscribe` may begin after the listener.
-                client.publish(self._topics[client], is_bad, retain=not self.good)
+                topic, retain = self._topics[client], not self.good
+                if self._sends_json:
+                    payload = b"n/a" if is_bad else JSON_READING % self.good
+                    client.publish_payload(topic, payload, retain=retain)
+                else:
+                    client.publish(topic, is_bad, retain=retain)
                 self.good += not is_bad
             self.fleet.poll(left_s)
 

@@ -12,6 +12,12 @@ def parse(payload):
         raise ValueError("not a reading")
     return number
 """
+_JSON_PARSER: Final = """
+import json
+
+def parse(payload):
+    return json.loads(payload)["number"]
+"""
 _DRIVERS: Final = {
     "sqlite": """
 import sqlite3
@@ -79,6 +85,20 @@ _HANDLER: Final = """
 def store(given):
     {body}
 """
+_TYPED: Final = """
+import dataclasses
+
+@dataclasses.dataclass
+class Reading:
+    number: int
+    celsius: float
+    humidity: float
+    ok: bool
+
+@broker.handler("app", "f/+/up", payload=Reading, wait_on=OUTAGE, batch=500)
+def store(messages):
+    commit_all([(one.id, one.topic, one.data.number, one.time.isoformat()) for one in messages])
+"""
 _SUBSCRIBE: Final = """
 async def store():
     async with broker.subscribe("app", "f/+/up", max_inflight=1000) as messages:
@@ -145,6 +165,7 @@ def _handler(body: str, options: str = "") -> str:
 
 OWN: Final = {
     "batch": _handler("commit_all(list(good_rows(given)))", "batch=500"),
+    "typed": _TYPED,
     "raising": _handler("commit_all([row(message) for message in given])", "batch=500"),
     "handler": _handler("commit_one(row(given))"),
     "concurrent": _handler("commit_one(row(given))", "concurrency=16"),
@@ -154,10 +175,11 @@ BESIDE_MOSQUITTO: Final = {"paho": _PAHO + _USUAL, "expert": _PAHO + _EXPERT}
 APPLICATIONS: Final = OWN | BESIDE_MOSQUITTO
 
 
-def source(application: str, database: str, *, one_statement: bool) -> str:
+def source(application: str, database: str, *, one_statement: bool, is_json: bool) -> str:
     """Return the source for a stack, whose argument is the database's address.
 
     one_statement: insert a list with one statement, instead of ``executemany``.
+    is_json: the payloads are JSON, which the application ``typed`` needs.
     """
     driver = _DRIVERS[database] + (_ONE_STATEMENT[database] if one_statement else "")
-    return _PARSER + driver + APPLICATIONS[application]
+    return _PARSER + (_JSON_PARSER if is_json else "") + driver + APPLICATIONS[application]

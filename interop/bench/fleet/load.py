@@ -84,14 +84,18 @@ class Client:
 
     def publish(self, topic: bytes, device: int = 0, *, retain: bool = False, qos: int = 1) -> None:
         fleet = self._fleet
-        self._sent += 1
         fleet.published += 1
         fleet.undelivered[fleet.published] = fleet.receivers
-        head = publish_head(0x30 | qos << 1 | retain, topic, 2 * qos + PAYLOAD_BYTES)
         stamp = _STAMP.pack(device, fleet.published, time.monotonic())
         noise = os.urandom(PAYLOAD_BYTES - _STAMP.size)
+        self.publish_payload(topic, stamp + noise, retain=retain, qos=qos)
+
+    def publish_payload(self, topic: bytes, payload: bytes, *, retain: bool, qos: int = 1) -> None:
+        """Publish a message that no client of the fleet receives, or that has its stamp."""
+        self._sent += 1
+        head = publish_head(0x30 | qos << 1 | retain, topic, 2 * qos + len(payload))
         packet_id = two_bytes(self._sent % PACKET_IDS + 1) if qos else b""
-        self._ask(head + packet_id + stamp + noise, answers=qos)
+        self._ask(head + packet_id + payload, answers=qos)
 
     def read(self) -> None:
         """Handle what has arrived, and acknowledge its messages. Raises Lost."""
