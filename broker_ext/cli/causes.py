@@ -8,6 +8,8 @@ compared without their values. In doubt, two causes differ: a deletion cannot be
 import re
 from typing import Final
 
+from broker_ext.inline.failures import InvalidPayload
+
 _TYPE: Final = re.compile(r"(\w+|reject\(\)): ")
 _VALUE: Final = re.compile(
     r"""
@@ -16,6 +18,14 @@ _VALUE: Final = re.compile(
     """,
     re.VERBOSE,
 )
+_INVALID_PAYLOAD: Final = f"{InvalidPayload.__name__}: "
+_VALUE_OUTSIDE_NAMES: Final = re.compile(rf"(?P<names>`[^`]*`) | {_VALUE.pattern}", re.VERBOSE)
+_INDEX: Final = re.compile(r"\b\d+\b")
+
+
+def _masked(found: re.Match[str]) -> str:
+    """Keep the names of fields, because `$.pm10` and `$.pm25` are no ids."""
+    return _INDEX.sub("*", names) if (names := found["names"]) else "*"
 
 
 def cause_of(said: str) -> str:
@@ -23,6 +33,9 @@ def cause_of(said: str) -> str:
     kind = found[0] if (found := _TYPE.match(said)) else ""
     if kind.endswith("DecodeError: "):  # the text says only how the payload is malformed
         return f"{kind}*"
-    words = _VALUE.sub("*", said.removeprefix(kind))
+    if kind == _INVALID_PAYLOAD:
+        words = _VALUE_OUTSIDE_NAMES.sub(_masked, said.removeprefix(kind))
+    else:
+        words = _VALUE.sub("*", said.removeprefix(kind))
     # A text without words, such as an error code or the key of a KeyError, is the cause itself.
     return kind + words if any(map(str.isalpha, words)) else said

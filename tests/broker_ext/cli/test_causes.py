@@ -12,6 +12,7 @@ from broker_ext.cli.causes import cause_of
         ("reject(): sensors/a4-cf: not JSON", "reject(): sensors/17: not JSON"),
         ("ValueError: can't parse b'n/a'", r"ValueError: can't parse b'\'cut off"),
         ("JSONDecodeError: Expecting value", "JSONDecodeError: Extra data"),
+        ("InvalidPayload: value 7 - at `$[0].pm10`", "InvalidPayload: value 9 - at `$[12].pm10`"),
         ('{"error": "bad", "request": "7f3a"}', '{"error": "bad", "request": "c001"}'),
     ],
 )
@@ -29,6 +30,7 @@ def test_values_are_no_part_of_a_cause(one, other):
         ("reject(): E400", "reject(): E404"),
         ("reject(): not JSON", ""),
         ("ValueError: not JSON", "ValueError: unknown device"),
+        ("InvalidPayload: no field `pm10`", "InvalidPayload: no field `pm25`"),
         ("Http400: refused", "Http404: refused"),
         ("KeyError: 'temperature'", "KeyError: 'boiler'"),
         ('{"error": "not JSON"}', '{"error": "unknown device"}'),
