@@ -1,5 +1,7 @@
 """What `problems` and the dashboard say about each problem: what is wrong, and the remedy."""
 
+from typing import Final
+
 from broker_ext.config.rate_limit import PublishRate
 from broker_ext.metrics.problem_kinds import (
     JOIN,
@@ -15,8 +17,12 @@ from broker_ext.metrics.problem_tables import (
     Recurrence,
     Streak,
 )
+from broker_ext.system.commands import command
 from broker_ext.wire import has_control_character, is_reserved
 from broker_ext.wire.reasons import TEMPORARY_REFUSALS
+
+OTHER_USER: Final = "the session belongs to another user"
+"""The reason string of a refused CONNECT."""
 
 
 def _problem(kind: ProblemKind, streak: Streak, text: str) -> ClientProblem:
@@ -24,7 +30,8 @@ def _problem(kind: ProblemKind, streak: Streak, text: str) -> ClientProblem:
     return ClientProblem(last.client_id, kind, streak.times, streak.since_ms, last.at_ms, text)
 
 
-def refused_problem(streak: Streak, *, is_online: bool) -> ClientProblem:
+def refused_problem(streak: Streak, *, is_online: bool, text_max: int) -> ClientProblem:
+    """Describe refused logins. Their events truncate a client id or user to ``text_max``."""
     last = streak.last
     logins = "1 login" if streak.times == 1 else f"{streak.times:,} logins"
     user = f"as user {last.user}" if last.user else "without a user name"
@@ -37,7 +44,17 @@ def refused_problem(streak: Streak, *, is_online: bool) -> ClientProblem:
             " Some clients never reconnect after a refusal. Set reconnectOnConnackError: true in "
             "MQTT.js, or on_unavailable: close on the broker."
         )
+    if last.about.get("why") == OTHER_USER:
+        is_whole = max(len(last.client_id), len(last.user)) < text_max
+        cure = _assign(last.client_id, last.user) if is_whole else "the command assign"
+        details += f" If this is the same device with a new user, {cure} keeps its session."
     return _problem(ProblemKind.LOCKED_OUT, streak, f"{logins} refused: {details}")
+
+
+def _assign(client_id: str, user: str) -> str:
+    owner = ["--to", user] if user else ["--to-anonymous"]
+    # An id that looks like an option cannot be typed before `--data`, which the CLI appends.
+    return command("assign", "CLIENT_ID" if client_id.startswith("-") else client_id, *owner)
 
 
 def takeover_problem(streak: Streak) -> ClientProblem:
