@@ -289,6 +289,7 @@ async def state(database: Database) -> tuple[Any, list[Message], Any, Any, Any, 
     counts = [
         (one, await outbox.waiting(one.queue), await outbox.receivers(one.queue)) for one in queues
     ]
+    counts += [await outbox.waiting_messages(one.queue) for one in queues]
     shown = await database.messages()
     dead = [await dead_letters(database, one.queue) for one in queues]
     cursor = (await database.snapshot()).consumer.cursor
