@@ -6,8 +6,6 @@ from amqtt.plugins.topic_checking import TopicAccessControlListPlugin
 from tests.broker_ext.access.deployment import FILE_AUTH, deployed, may_publish, users, write
 from tests.support.amqtt_broker import ACL_PLUGIN
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 
 class Subclass(TopicAccessControlListPlugin):
     async def topic_filtering(self, **question):

@@ -25,8 +25,6 @@ from tests.broker_ext.access.refused import CRL
 from tests.broker_ext.access.tls import by_openssl, listening, openssl, refusal
 from tests.broker_ext.access.tls_sessions import connect_over_tls
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 OTHER_HAS_THE_CRL = {"listeners": {"default": MTLS, "other": MTLS | CRL}}
 
 

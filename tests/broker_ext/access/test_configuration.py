@@ -78,7 +78,6 @@ MISTAKES = {
 }
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.usefixtures("ca")
 @pytest.mark.parametrize("told", MISTAKES)
 def test_check_config_reports_each_mistake(told):
@@ -89,7 +88,6 @@ def test_check_config_reports_each_mistake(told):
         check(MISTAKES[told])
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.usefixtures("ca")
 @pytest.mark.parametrize(
     "text",
@@ -111,7 +109,6 @@ def test_a_listener_without_a_bind_does_not_get_every_interface_from_amqtt():
     assert config["listeners"]["a"]["bind"] == "127.0.0.1:1883"
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("stored", ["$6$salt$" + "a./" * 28 + "aa", "$2y$10$" + "a" * 53])
 @pytest.mark.parametrize(
     ("text", "outcome"),
@@ -138,7 +135,6 @@ def test_each_public_listener_needs_access_options_of_its_own_or_common_ones():
         serving_config(yaml.safe_load(listeners + listener("password_file: passwd")))
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 async def test_an_old_auth_section_beside_plugins_stops_an_embedded_broker(tmp_path):
     with pytest.raises(BrokerError, match="old 'auth' section"):
         await started(configuration(tmp_path, auth={"password-file": "passwd"})).__aenter__()

@@ -32,8 +32,6 @@ from tests.broker_ext.access.tokens import FROM_FILE, pem, token
 from tests.broker_ext.plugin.auth_plugins import method
 from tests.support.amqtt_broker import DURABLE
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 OLD_SECTION = {"auth": {"allow-anonymous": True}}
 
 

@@ -16,7 +16,7 @@ from tests.broker_ext.access.tokens import pem
 from tests.support.amqtt_broker import DURABLE
 from tests.support.manual import PAGES, blocks
 
-pytestmark = [pytest.mark.thorough, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.thorough
 
 INTEROP = Path(__file__).parents[3] / "interop"
 TEXTS = {

@@ -29,7 +29,6 @@ from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.usefixtures("ca"),
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
 ]
 
 SOUND_ACL = "pattern readwrite news"

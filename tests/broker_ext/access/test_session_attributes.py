@@ -1,12 +1,9 @@
 """Wills whose permission depends on ``session.attributes``, which the broker does not store."""
 
-import pytest
 from amqtt.plugins.base import BaseAuthPlugin, BaseTopicPlugin
 
 from tests.broker_ext.access.deployment import deployed
 from tests.support.mqtt import will
-
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 class Roles(BaseAuthPlugin, BaseTopicPlugin):

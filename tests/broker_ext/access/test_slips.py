@@ -31,8 +31,6 @@ from tests.broker_ext.access.refused import CRL, LOGIN, on
 from tests.broker_ext.access.tls import listening, refusal
 from tests.support.amqtt_broker import DURABLE
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 SECRET = "SECRETxyzSECRETxyzSECRETxyz"  # noqa: S105
 JWT = {"issuer": "https://login.example.com", "audience": "mqtt"}
 

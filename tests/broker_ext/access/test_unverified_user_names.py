@@ -16,7 +16,7 @@ from broker_ext.hosting.configuration import ANONYMOUS
 from tests.broker_ext.access.deployment import ANY_ID, MTLS, TCP, TLS, deployed, users, write
 from tests.support.mqtt import will
 
-pytestmark = [pytest.mark.thorough, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.thorough
 
 CERTIFICATES = {"amqtt.contrib.cert.UserAuthCertPlugin": {"uri_domain": "fleet"}}
 NEEDS_NAME = {ANONYMOUS: {"allow_anonymous": False}}

@@ -32,7 +32,7 @@ from tests.broker_ext.access.tokens import FROM_FILE, pem, token
 from tests.support.amqtt_broker import ACL_PLUGIN
 from tests.support.cases import nightly_except
 
-pytestmark = [pytest.mark.promise("P14"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.promise("P14")
 
 KEY = "k" * 32
 SIGNER = jwt.Key.load(KEY, "HS256")

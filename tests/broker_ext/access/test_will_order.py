@@ -8,8 +8,6 @@ from amqtt.plugins.base import BaseAuthPlugin, BaseTopicPlugin
 from broker_ext.wire import ConnectWill
 from tests.broker_ext.access.deployment import deployed
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 
 class SessionTracker(BaseAuthPlugin, BaseTopicPlugin):
     def __init__(self, context):

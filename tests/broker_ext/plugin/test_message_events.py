@@ -1,13 +1,10 @@
 """A plugin's message events fire once for each QoS 2 message, as with plain amqtt."""
 
-import pytest
 from amqtt.plugins.base import BasePlugin
 
 from broker_ext.wire import Pubcomp, Pubrec, Pubrel
 from tests.broker_ext.access.deployment import deployed
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 class Ingest(BasePlugin):

@@ -17,6 +17,7 @@ from storage.disk.lock import DirectoryLock
 from storage.maintenance.child import run_in_child
 from storage.maintenance.files import Kind
 from tests.storage.maintenance.stores import Files, populate
+from tests.support.processes import executed, run
 
 
 def die(*_: object) -> None:
@@ -55,3 +56,13 @@ async def test_check_survives_a_file_that_crashes_its_reader(
     monkeypatch.undo()
     assert check(StoreOptions(files.data, Keys()), is_repaired=is_repaired, as_json=True)
     assert files.database.read_bytes() == before
+
+
+@pytest.mark.thorough
+async def test_check_forks_while_it_has_only_one_thread(tmp_path, kind, monkeypatch):
+    """Python warns of a fork beside other threads, because the child can deadlock."""
+    files = Files(tmp_path, kind)
+    await populate(files)
+    monkeypatch.setenv("PYTHONWARNINGS", "always::DeprecationWarning")
+    ended = run("check", "--data", str(files.data), start=executed)
+    assert (ended.code, ended.err) == (0, "")
