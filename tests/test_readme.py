@@ -139,7 +139,7 @@ def test_every_yaml_block_passes_the_check_of_a_start(text, named_files, monkeyp
 def test_the_manual_mentions_exactly_the_commands_that_exist() -> None:
     commands = get_command(app).commands  # type: ignore[attr-defined]
     code = "\n".join(re.findall(r"```.*?```|`[^`]+`", EVERYTHING, re.DOTALL))
-    told = set(re.findall(r"amqtt-durable ([a-z][a-z-]+)", code)) - {"database"}
+    told = set(re.findall(r"(?<!\./)amqtt-durable ([a-z][a-z-]+)", code)) - {"database"}
     assert told == set(commands)
     listed = re.findall(r"\| `amqtt-durable outbox ([^|]*)\|", EVERYTHING)
     assert set(re.findall(r"(?:^|`)([a-z][a-z-]{3,})", "`".join(listed))) == set(
