@@ -1,6 +1,6 @@
 // A button that changes something in the broker.
 
-import { useState } from "./vendor/preact.js";
+import { useState } from "./vendor/hooks.js";
 import { acceptClick } from "./clicks.js";
 import { popUp } from "./dialog.js";
 import { html, Sentence } from "./markup.js";

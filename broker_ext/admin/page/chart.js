@@ -1,6 +1,6 @@
 // Small charts of the last hour.
 
-import { useEffect, useRef } from "./vendor/preact.js";
+import { useEffect, useLayoutEffect, useRef } from "./vendor/hooks.js";
 import { clock } from "./format.js";
 import { html } from "./markup.js";
 
@@ -31,7 +31,7 @@ export function Chart({ times, lines, format, label, isBars }) {
   const chart = useRef();
   const data = [times.map((ms) => ms / 1000), ...lines.map((line) => line.values)];
 
-  useEffect(() => {
+  useLayoutEffect(() => { // a plain effect would still observe the element after its removal
     const make = () => {
       const style = getComputedStyle(place.current);
       const axis = { stroke: style.getPropertyValue("--soft"), font: `11px ${style.fontFamily}`, ticks: { show: false }, gap: 4 };
@@ -77,7 +77,7 @@ export function Chart({ times, lines, format, label, isBars }) {
       chart.current.destroy();
     };
   }, []);
-  useEffect(() => chart.current.setData(data), [times]);
+  useEffect(() => { chart.current.setData(data); }, [times]);
 
   return html`<div class="chart" ref=${place} role="img" aria-label=${label}></div>`;
 }

@@ -1,6 +1,6 @@
 // Modal dialogs.
 
-import { useLayoutEffect, useRef, useState } from "./vendor/preact.js";
+import { useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
 import { html } from "./markup.js";
 
 /** A click beside the dialog would take the focus from its default button. */

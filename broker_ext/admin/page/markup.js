@@ -3,7 +3,10 @@
 // Clients choose their ids and topics. A right-to-left override (U+202E) could disguise an id, and reverse
 // the rest of the sentence. Only displayed text is escaped: components get the true names.
 
-import { html as template } from "./vendor/preact.js";
+import htm from "./vendor/htm.js";
+import { h } from "./vendor/preact.js";
+
+const template = htm.bind(h);
 
 const CONTROLS = /[\p{Cc}\p{Bidi_Control}\u2028\u2029]/gu;
 const LAYOUT = "\n\t"; // <pre> keeps these

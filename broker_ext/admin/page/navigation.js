@@ -3,7 +3,7 @@
 // #SECTION opens the view with that section. #session/ID opens a session over the current view, and
 // #message/TOPIC?OFFSET traces a message.
 
-import { useEffect, useLayoutEffect, useState } from "./vendor/preact.js";
+import { useEffect, useLayoutEffect, useState } from "./vendor/hooks.js";
 import { html } from "./markup.js";
 
 const SESSION = "#session/";

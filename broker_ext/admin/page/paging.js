@@ -1,6 +1,6 @@
 // Loads what the page shows, and keeps it current. Every list that the broker returns in pages is loaded here.
 
-import { useEffect, useLayoutEffect, useState } from "./vendor/preact.js";
+import { useEffect, useLayoutEffect, useState } from "./vendor/hooks.js";
 import { Age } from "./age.js";
 import { afterChanges, ask, brokerTime, pause } from "./api.js";
 import { count } from "./format.js";

@@ -1,6 +1,6 @@
 // A button that shows the payload of a message.
 
-import { useEffect, useState } from "./vendor/preact.js";
+import { useEffect, useState } from "./vendor/hooks.js";
 import { ask } from "./api.js";
 import { popUp } from "./dialog.js";
 import { count, size } from "./format.js";

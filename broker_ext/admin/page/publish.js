@@ -1,6 +1,6 @@
 // Publishes a test message.
 
-import { useState } from "./vendor/preact.js";
+import { useState } from "./vendor/hooks.js";
 import { confirmFirst } from "./action.js";
 import { ask, change } from "./api.js";
 import { acceptClick } from "./clicks.js";

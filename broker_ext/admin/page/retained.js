@@ -1,6 +1,6 @@
 // Retained messages, by topic filter.
 
-import { useState } from "./vendor/preact.js";
+import { useState } from "./vendor/hooks.js";
 import { Action } from "./action.js";
 import { change } from "./api.js";
 import { count, duration, size } from "./format.js";

@@ -1,6 +1,6 @@
 // The form that narrows a list.
 
-import { useEffect, useRef } from "./vendor/preact.js";
+import { useEffect, useRef } from "./vendor/hooks.js";
 import { html } from "./markup.js";
 
 const TYPING_MS = 300; // the search begins after this pause

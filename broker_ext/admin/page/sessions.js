@@ -1,6 +1,6 @@
 // Sessions, the most urgent first. The broker searches and pages them.
 
-import { useState } from "./vendor/preact.js";
+import { useState } from "./vendor/hooks.js";
 import { Age } from "./age.js";
 import { count, duration, size } from "./format.js";
 import { html, plain } from "./markup.js";

@@ -1,6 +1,6 @@
 // The heading of a table, which sorts its rows.
 
-import { useState } from "./vendor/preact.js";
+import { useState } from "./vendor/hooks.js";
 import { html } from "./markup.js";
 
 const { compare } = new Intl.Collator("en", { numeric: true });

@@ -1,6 +1,6 @@
 // Traces a message: what became of it for each subscriber.
 
-import { useEffect, useRef, useState } from "./vendor/preact.js";
+import { useEffect, useRef, useState } from "./vendor/hooks.js";
 import { count, size, time } from "./format.js";
 import { html, Name, Sentence } from "./markup.js";
 import { useCurrent } from "./paging.js";

@@ -1,6 +1,6 @@
 // Lists and edits the users of the password files.
 
-import { useState } from "./vendor/preact.js";
+import { useState } from "./vendor/hooks.js";
 import { Action } from "./action.js";
 import { change } from "./api.js";
 import { count } from "./format.js";
