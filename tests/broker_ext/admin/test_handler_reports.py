@@ -181,3 +181,32 @@ async def test_other_queues_also_keep_the_order_through_several_reissues(broker,
         await fail_newest_first()
         await command(tmp_path, "outbox", "reissue", "--all", "erp")
     assert [one.message.payload for one in (await worker.claim()).messages] == payloads
+
+
+@pytest.mark.parametrize(
+    ("payloads", "state"),
+    [
+        (["n/a"], "failing"),
+        (["n/a", 1], "retrying"),
+        ([1, "n/a", "n/a"], "retrying"),
+        ([1, "n/a", "n/a", "n/a"], "failing"),
+        ([1, "n/a", "n/a", "n/a", 1], "retrying"),
+        (["bad"] * 3, "working"),
+    ],
+)
+async def test_a_handler_is_failing_while_no_call_succeeds(broker, payloads, state):
+    program = await Application(broker).start()
+    await publish(broker, *payloads)
+    await program.idle()
+    (queue,) = await outbox_backlog(broker.core)
+    assert queue["handler"]["state"] == state
+
+
+async def test_a_faulty_sensor_does_not_make_a_handler_failing(broker):
+    program = await Application(broker).start()
+    await publish(broker, "n/a", topic=b"s/faulty")
+    await publish(broker, 1)
+    await publish(broker, *["n/a"] * 5, topic=b"s/faulty")
+    await program.idle()
+    (queue,) = await outbox_backlog(broker.core)
+    assert queue["handler"]["state"] == "retrying"
