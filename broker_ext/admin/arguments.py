@@ -10,6 +10,7 @@ from functools import cache
 from typing import Annotated, Any, Final, get_type_hints
 
 import msgspec
+import msgspec.inspect
 
 from broker_ext.admin.errors import OperationRefused
 
@@ -24,6 +25,15 @@ NUMBER_MAX: Final = (1 << 63) - 1
 
 Unsigned = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 """What an ``int`` argument accepts: the range of the store's numbers."""
+
+NAME_SHOWN_MAX: Final = 100
+_KINDS: Final[dict[type, str]] = {
+    msgspec.inspect.StrType: "text",
+    msgspec.inspect.IntType: "a whole number",
+    msgspec.inspect.FloatType: "a number",
+    msgspec.inspect.BoolType: "true or false",
+    msgspec.inspect.NoneType: "null",
+}
 
 
 def name_of(text: str) -> bytes:
@@ -66,8 +76,40 @@ def read_arguments(schema: type[msgspec.Struct], body: bytes) -> dict[str, Any]:
         # json.loads accepts a BOM and UTF-16, which Windows tools send; msgspec's parser does not.
         parsed = json.loads(body or b"{}")
         given: dict[str, Any] = msgspec.to_builtins(msgspec.convert(parsed, schema))
-    except msgspec.ValidationError as error:
-        raise OperationRefused(400, str(error)[:200]) from None
+    except msgspec.ValidationError:
+        raise OperationRefused(400, _mistake(schema, parsed)) from None
     except ValueError, RecursionError:
         raise OperationRefused(400, "the arguments are not JSON") from None
     return given
+
+
+def _mistake(schema: type[msgspec.Struct], parsed: object) -> str:
+    """Say in plain words why msgspec has refused the arguments."""
+    if not isinstance(parsed, dict):
+        return "the arguments must be a JSON object"
+    fields = {field.name: field for field in msgspec.structs.fields(schema)}
+    for name, value in parsed.items():
+        if name not in fields:
+            return f"there is no argument {name[:NAME_SHOWN_MAX]!r}"
+        try:
+            msgspec.convert(value, fields[name].type)
+        except msgspec.ValidationError:
+            return f"{name!r} must be {_described(msgspec.inspect.type_info(fields[name].type))}"
+    missing = [name for name, field in fields.items() if field.required and name not in parsed]
+    return f"{' and '.join(map(repr, missing))} must be given"
+
+
+def _described(kind: msgspec.inspect.Type) -> str:
+    """Describe the values that an argument accepts."""
+    match kind:
+        case msgspec.inspect.IntType(ge=int(lowest), le=int(highest)):
+            return f"a whole number from {lowest:,} to {highest:,}"
+        case msgspec.inspect.LiteralType(values):
+            return " or ".join(map(json.dumps, values))
+        case msgspec.inspect.UnionType(types):
+            return ", or ".join(map(_described, types))
+        case msgspec.inspect.TupleType(item_types):
+            return f"a list of {' and '.join(map(_described, item_types))}"
+        case msgspec.inspect.CollectionType(item_type):
+            return f"a list, with each item {_described(item_type)}"
+    return _KINDS.get(type(kind), "as /openapi.json describes it")

@@ -33,6 +33,8 @@ from tests.support.mqtt import Broker, running
 
 pytestmark = pytest.mark.unix_socket
 
+WHOLE = "a whole number from 0 to 9,223,372,036,854,775,807"
+
 
 async def test_an_operation_gets_its_arguments_and_its_result_comes_back(
     broker: Broker, tmp_path: Path
@@ -48,21 +50,24 @@ async def test_an_operation_gets_its_arguments_and_its_result_comes_back(
     ("name", "arguments", "code", "message"),
     [
         ("no-such", {}, 404, "there is no operation 'no-such'"),
-        ("echo", {}, 400, "Object missing required field `word`"),
-        ("echo", {"word": "a", "more": 1}, 400, "Object contains unknown field `more`"),
-        ("echo", {"core": "a", "word": "a"}, 400, "Object contains unknown field `core`"),
-        ("echo", {"word": 1}, 400, "Expected `str`, got `int` - at `$.word`"),
-        ("echo", {"word": None}, 400, "Expected `str`, got `null` - at `$.word`"),
-        ("echo", {"word": "a", "times": True}, 400, "Expected `int`, got `bool` - at `$.times`"),
-        ("echo", {"word": "a", "times": -1}, 400, "Expected `int` >= 0 - at `$.times`"),
+        ("echo", {}, 400, "'word' must be given"),
+        ("echo", {"word": "a", "more": 1}, 400, "there is no argument 'more'"),
+        ("echo", {"core": "a", "word": "a"}, 400, "there is no argument 'core'"),
+        ("echo", {"word": 1}, 400, "'word' must be text"),
+        ("echo", {"word": None}, 400, "'word' must be text"),
+        ("echo", {"word": "a", "times": True}, 400, f"'times' must be {WHOLE}"),
+        ("echo", {"word": "a", "times": -1}, 400, f"'times' must be {WHOLE}"),
+        ("trace", {"offset": 1e21}, 400, f"'offset' must be {WHOLE}"),
+        ("outbox_show", {"message_id": 1 << 63}, 400, f"'message_id' must be {WHOLE}"),
+        ("echo", {"word": "a", "loud": 1}, 400, "'loud' must be true or false"),
+        ("maybe", {"word": 1}, 400, "'word' must be text, or null"),
+        ("publish", {"topic": "a", "qos": 3}, 400, "'qos' must be 0 or 1 or 2"),
         (
-            "outbox_show",
-            {"message_id": 1 << 63},
+            "publish",
+            {"topic": "a", "user_properties": {"a": "b"}},
             400,
-            "Expected `int` <= 9223372036854775807 - at `$.message_id`",
+            "'user_properties' must be a list, with each item a list of text and text",
         ),
-        ("echo", {"word": "a", "loud": 1}, 400, "Expected `bool`, got `int` - at `$.loud`"),
-        ("maybe", {"word": 1}, 400, "Expected `str | null`, got `int` - at `$.word`"),
     ],
 )
 async def test_an_unknown_operation_or_invalid_argument_is_refused_with_a_reason(
