@@ -29,20 +29,28 @@ class SessionQuery:
 
     text: A part of the client id, case-folded.
     user: The user, or None for any.
+    user_text: A part of the user's name, case-folded.
     state: The state, or None for both.
     """
 
     text: str = ""
     user: bytes | None = None
+    user_text: str = ""
     state: Literal["online", "offline"] | None = None
 
     def matches(self, client_id: bytes, user: bytes, *, is_online: bool) -> bool:
         """Return whether a session meets all criteria."""
+        user = b"" if user == UNCLAIMED else user
         return (
-            self.state in {None, "online" if is_online else "offline"}
-            and self.user in {None, b"" if user == UNCLAIMED else user}
-            and self.text in text_of(client_id).casefold()
+            self.user in {None, user}
+            and self.user_text in text_of(user).casefold()
+            and self.matches_client(client_id, is_online=is_online)
         )
+
+    def matches_client(self, client_id: bytes, *, is_online: bool) -> bool:
+        """Return whether a session meets the criteria that do not concern its user."""
+        state = "online" if is_online else "offline"
+        return self.state in {None, state} and self.text in text_of(client_id).casefold()
 
 
 async def list_page(
@@ -101,7 +109,7 @@ class _Page:
         query = self._query
         if (session := self._online.get(client_id)) is not None:
             return query.matches(client_id, session.user, is_online=True)
-        if not query.matches(client_id, query.user or b"", is_online=False):
+        if not query.matches_client(client_id, is_online=False):
             return False  # no need to read the session's user from the store
         try:
             user = await self._broker.store.owner(client_id)

@@ -10,7 +10,7 @@ JOIN: Final = "join"
 
 
 class ProblemKind(StrEnum):
-    """The kinds of problems, in the order of listing. Current outages come before dead letters."""
+    """The kinds of problems, in the order of listing. Present failures come before past losses."""
 
     TLS_FAILS = "tls_fails"
     """The TLS handshakes of a listener keep failing because of a certificate."""
@@ -20,10 +20,6 @@ class ProblemKind(StrEnum):
     """The broker or the program keeps crashing or being killed."""
     PROGRAM_ABSENT = "program_absent"
     """No attached process runs a handler, or checks logins. For logins, the client id is empty."""
-    FOLLOWER_GAP = "follower_gap"
-    """The client is a follower, and the broker has refused its position with 409 or 410."""
-    HANDLER_GAP = "handler_gap"
-    """A handler or an inline subscription has missed messages (``history.program_gaps``)."""
     HANDLER_BLOCKS = "handler_blocks"
     """A call of an ``async def`` has blocked the event loop."""
     HANDLER_LOOPS = "handler_loops"
@@ -48,6 +44,10 @@ class ProblemKind(StrEnum):
     """A bridge has received nothing for an inbound pattern that has replaced another."""
     LOCKED_OUT = "locked_out"
     """The client is offline, and its last CONNECT was refused."""
+    FOLLOWER_GAP = "follower_gap"
+    """The client is a follower, and the broker has refused its position with 409 or 410."""
+    HANDLER_GAP = "handler_gap"
+    """A handler or an inline subscription has missed messages (``history.program_gaps``)."""
     HANDLER_REJECTS = "handler_rejects"
     """A handler has rejected a large share of its messages during the last day."""
     TOPICS_REJECTED = "topics_rejected"

@@ -27,8 +27,8 @@ const Failure = ({ text, isUncertain }) => html`
 
 /** run: Makes the change.
     question: For a change that cannot be undone, a `title` that names the object, and a sentence about the `loss`.
-      It may be a function that first asks the broker what would be lost. If the `scope` of that
-      question has changed by the time of the confirmation, the new question is asked.
+      It may be a function that first asks the broker what would be lost. At the confirmation, the function is
+      called again with the confirmed question. If the `scope` has changed by then, the new question is asked.
     isDone: Disables the button. */
 export function Action({ children, run, question, isDone = false }) {
   const [isBusy, setIsBusy] = useState(false);
@@ -42,7 +42,7 @@ export function Action({ children, run, question, isDone = false }) {
     setIsBusy(false);
   };
   const runIfConfirmed = async (confirmed) => {
-    const current = typeof question === "function" ? await question() : question;
+    const current = typeof question === "function" ? await question(confirmed) : question;
     if (confirmed && confirmed.scope === current.scope) await run();
     else confirmFirst(current, children, () => attempt(() => runIfConfirmed(current)));
   };

@@ -1,4 +1,4 @@
-// Keeps the keyboard's place when the focused control goes, as Delete does with its row.
+// Keeps the keyboard's place when the focused control goes, as Delete does with its row, or a link with its view.
 
 let focused, area;
 
@@ -10,7 +10,7 @@ addEventListener("focusin", ({ target }) => {
 
 new MutationObserver(() => {
   if (!focused || focused.isConnected || document.activeElement !== document.body) return;
-  const heading = area?.querySelector("h2");
+  const heading = (area?.isConnected ? area : document).querySelector("h2");
   heading?.setAttribute("tabindex", "-1");
   heading?.focus({ preventScroll: true });
 }).observe(document.body, { childList: true, subtree: true });

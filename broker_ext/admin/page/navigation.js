@@ -32,6 +32,12 @@ export function decoded(text) {
   }
 }
 
+/** Return the parts of #SECTION/NAME?OFFSET. */
+function partsOf(hash) {
+  const [, section, name = "", offset] = hash.match(/^#?([^/]*)(?:\/(.*?)(?:\?(\d+))?)?$/);
+  return { section, name: decoded(name), offset: Number(offset ?? 0) };
+}
+
 /** Return the place that the URL selects. A session opens over the place `before`.
     `depth` counts the entries of the browser's history since the last entry without a session. */
 function placeAfter(before) {
@@ -41,9 +47,15 @@ function placeAfter(before) {
     history.replaceState({ depth }, "");
     return { ...before, hash, depth, session: decoded(hash.slice(SESSION.length)) };
   }
-  const [, section, name = "", offset] = hash.match(/^#?([^/]*)(?:\/(.*?)(?:\?(\d+))?)?$/);
-  const [view] = (VIEWS.find(({ ids }) => ids.includes(section)) ?? VIEWS[0]).ids;
-  return { hash, depth: 0, view, section, name: decoded(name), offset: Number(offset ?? 0) };
+  const parts = partsOf(hash);
+  const [view] = (VIEWS.find(({ ids }) => ids.includes(parts.section)) ?? VIEWS[0]).ids;
+  return { hash, depth: 0, view, ...parts, revisits: before.revisits };
+}
+
+/** Count a click on a link that leads to the place where the page is already. */
+function placeAfterClick(place, link) {
+  const isSame = Object.entries(partsOf(link.hash)).every(([part, value]) => place[part] === value);
+  return isSame ? { ...place, revisits: place.revisits + 1 } : place;
 }
 
 function firstPlace() {
@@ -52,7 +64,7 @@ function firstPlace() {
     history.replaceState(null, "", "#overview");
     history.pushState(null, "", hash);
   }
-  return placeAfter({ depth: 0, view: "overview", section: "overview" });
+  return placeAfter({ depth: 0, view: "overview", section: "overview", revisits: 0 });
 }
 
 /** Scroll to a section, and again as lists load, until the user takes over. Returns the function that ends this. */
@@ -66,25 +78,34 @@ function holdInView(id) {
 
 /** Follow the URL fragment, and scroll to its section.
     Returns the `hash`, the ids of the `view` and of its chosen `section`, the parts of #SECTION/NAME?OFFSET,
-    and the id of the open `session`, if there is one. */
+    the id of the open `session`, if there is one, and `revisits`, which grows when a link leads to the same place again. */
 export function usePlace() {
   const [place, setPlace] = useState(firstPlace);
   useLayoutEffect(() => {
     const follow = () => setPlace(placeAfter);
-    addEventListener("hashchange", follow);
-    return () => removeEventListener("hashchange", follow);
+    const click = ({ target }) => {
+      const link = target.closest("a");
+      if (link) setPlace((before) => placeAfterClick(before, link));
+    };
+    const listening = new AbortController();
+    addEventListener("hashchange", follow, { signal: listening.signal });
+    addEventListener("click", click, { signal: listening.signal });
+    return () => listening.abort();
   }, []);
   useEffect(() => {
     if (place.section && place.section !== place.view) return holdInView(place.section);
     scrollTo(0, 0);
-  }, [place.section, place.name, place.offset]);
+  }, [place.section, place.name, place.offset, place.revisits]);
   return place;
 }
 
 /** Close the open session by going back, so that the Back button does not open the session again. */
 export const leaveSession = () => history.state?.depth && history.go(-history.state.depth);
 
+/** The browser drops the focus if the fragment is also the id of a heading, as #sessions is on Overview. */
+const keepFocus = ({ currentTarget: link }) => setTimeout(() => link.focus({ preventScroll: true }));
+
 export const Navigation = ({ view, state }) => html`
   <nav aria-label="Views">${VIEWS.filter(({ has }) => has(state)).map(({ title, ids: [id] }) => html`
-    <a key=${id} href="#${id}" aria-current=${id === view ? "page" : "false"}>${title}</a>`)}
+    <a key=${id} href="#${id}" aria-current=${id === view ? "page" : "false"} onClick=${keepFocus}>${title}</a>`)}
   </nav>`;

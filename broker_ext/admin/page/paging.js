@@ -8,7 +8,7 @@ import { html, Sentence } from "./markup.js";
 import { Missing } from "./shards.js";
 
 const REFRESH_MS = 2000;
-const OLD_MS = 5000; // older rows show their age
+const OLD_MS = 5000; // an older value shows its age
 const PAUSE_FACTOR = 30; // together with the stream of updates, refreshes take at most a twentieth of the broker's time
 const WORK_MS_MAX = 400; // a request does bounded work, so a slower request has waited for an outage
 const REQUEST_ROWS_MAX = 100;
@@ -73,6 +73,13 @@ export function useCurrent(load, inputs) {
   return { ...state, reload };
 }
 
+/** The age of a value of useCurrent that is old or refreshes slowly, with a button that refreshes it.
+    current: The result of useCurrent. */
+export function Freshness({ what, current: { loadedAt, pauseMs, reload }, now }) {
+  const staleMs = pauseMs > OLD_MS ? -Infinity : OLD_MS; // a line that came and went would move what follows
+  return html`<${Age} what=${what} at_ms=${loadedAt} now=${now} staleMs=${staleMs}><button class="plain" onClick=${reload}>Refresh</button><//>`;
+}
+
 /** Return the first `limit` rows of a list, whether more follow, and the last result. */
 export async function firstRows(ask, operation, query, limit) {
   const { id, rows: rowsOf, after = "after", next = "next" } = LISTS[operation];
@@ -119,11 +126,10 @@ export function Listing({ list, now, empty = "There are none yet.", more, childr
   useLayoutEffect(() => { if (document.activeElement === document.body) focused.focus({ preventScroll: true }); });
   const hasRows = list.rows.length > 0;
   const missing = list.page?.missing_shards;
-  const staleMs = list.pauseMs > OLD_MS ? -Infinity : OLD_MS; // a line that came and went would move the rows
   return html`
     <p role="status" class="warning"><${Sentence} text=${list.failure ?? ""} /></p>
     <${Missing} shards=${missing} />
-    ${hasRows && html`<${Age} what="Rows" at_ms=${list.loadedAt} now=${now} staleMs=${staleMs}><button class="plain" onClick=${list.reload}>Refresh</button><//>`}
+    ${hasRows && html`<${Freshness} what="Rows" current=${list} now=${now} />`}
     ${hasRows && children}
     <p role="status" class="soft">${list.isLoading ? "Loading ..." : !hasRows && !list.failure && !missing && empty}</p>
     ${list.isPartlySorted && html`<p class="warning">Only the first ${count(SORTED_MAX)} are sorted. Narrow the search for the others.</p>`}

@@ -31,8 +31,8 @@ function SessionStatus({ one, now }) {
   return html`${problems}${problems.length > 0 && "; "}<${Outlook} outlook=${one.now} isOnline=${one.connected} near=${one.near_limit} left_ms=${one.loses_ms && one.loses_ms - now} />`;
 }
 
-/** Messages that were just sent to an online client do not count as a backlog. */
-const isBehind = (one, now) => one.waits > 0 && (!one.connected || now - one.oldest_ms > MOMENT_MS);
+/** Messages that were just sent to an online client do not count as a backlog. Those of a clean session have no age. */
+const isBehind = (one, now) => one.waits > 0 && (!one.connected || !one.oldest_ms || now - one.oldest_ms > MOMENT_MS);
 
 const columns = [
   { title: "Client", by: (one) => one.client_id },
@@ -40,7 +40,7 @@ const columns = [
   { title: "Address", by: (one) => one.address },
   { title: "Backlog", by: (one, now) => isBehind(one, now) ? one.waits : 0, isNumber: true },
   { title: "Oldest", by: (one, now) => isBehind(one, now) && one.oldest_ms ? now - one.oldest_ms : 0, isNumber: true },
-  { title: "Size", by: (one, now) => isBehind(one, now) ? one.holds : 0, isNumber: true },
+  { title: "Size", by: (one, now) => isBehind(one, now) ? one.holds ?? 0 : 0, isNumber: true },
   { title: "Status" },
 ];
 
@@ -73,7 +73,7 @@ export function Sessions({ counts, now, isLong }) {
   const isSearch = Boolean(search || user || state);
   const sorting = useSorting(columns);
   const isShort = !isLong && !isSearch && !sorting.isSorted;
-  const query = isSearch ? { search, user: user || null, state: state || null } : {};
+  const query = isSearch ? { search, user_search: user, state: state || null } : {};
   const list = useList("sessions", query, isShort ? URGENT_MAX : PAGE, sorting);
   const rows = list.rows.filter((one, i) => !isShort || i < CALM_MAX || isAtRisk(one));
   const more = isShort ? (list.hasMore || rows.length < list.rows.length) && html`<a class="more" href="#sessions">All sessions</a>` : undefined;
@@ -84,7 +84,7 @@ export function Sessions({ counts, now, isLong }) {
         <h2 id="sessions">Sessions</h2>
         <${Search} onSearch=${setTyped}>
           <input name="search" type="search" placeholder="Part of a client id" aria-label="Part of a client id" />
-          <input name="user" type="search" placeholder="User" aria-label="User" size="10" />
+          <input name="user" type="search" placeholder="Part of a user" aria-label="Part of a user name" size="12" />
           <select name="state" aria-label="State">
             <option value="">Any state</option><option value="online">Online</option><option value="offline">Offline</option>
           </select>

@@ -3,7 +3,7 @@
 import { useEffect, useRef, useState } from "./vendor/hooks.js";
 import { count, size, time } from "./format.js";
 import { html, Name, Sentence } from "./markup.js";
-import { useCurrent } from "./paging.js";
+import { Freshness, useCurrent } from "./paging.js";
 import { Payload, StoredPayload } from "./payload.js";
 import { ClientName } from "./problems.js";
 import { Missing } from "./shards.js";
@@ -12,6 +12,7 @@ const GONE = 410;
 const LOSSES = new Set(["lost", "dead letter"]);
 const PENDING = { waits: "queued", "under way": "in flight" };
 const label = (outcome) => PENDING[outcome] ?? outcome;
+const isPending = (trail) => Object.keys(PENDING).some((outcome) => trail?.counts[outcome]);
 const isRetry = ({ outcome, outbox_id }) => outbox_id > 0 && outcome in PENDING;
 const ofShard = ({ shard }) => shard >= 0 ? `shard ${shard}: ` : "";
 
@@ -29,7 +30,8 @@ function Message({ message }) {
   return html`
     <${Traced} topic=${message.topic} facts=${[`${ofShard(message)}offset ${count(message.offset)}`, ...facts]}>
       ${message.stored_ms > 0 && html`<${StoredPayload} offsets=${[message.offset]} shard=${message.shard} />`}
-    <//>`;
+    <//>
+    ${message.is_topic_assumed && html`<p class="warning">The topic cannot be checked, because the message was deleted. The outcomes hold only if the message had this topic.</p>`}`;
 }
 
 const RetainedMessage = ({ topic, origin, qos, payload_bytes }) => html`
@@ -56,8 +58,9 @@ function Trail({ message, messages = [message], counts, subscribers, more, missi
     ${more && html`<p class="soft">There are more.</p>`}`;
 }
 
-/** Return the offset that a text names, with or without the commas that the page prints, or else 0. */
-const offsetIn = (text) => /^(\d+|\d{1,3}(,\d{3})+)$/.test(text.trim()) ? Number(text.replaceAll(",", "")) : 0;
+/** Return the offset that a text names, with or without the commas that the page prints, or else 0.
+    JavaScript would round a longer number. */
+const offsetIn = (text) => /^(\d{1,15}|\d{1,3}(,\d{3}){1,4})$/.test(text.trim()) ? Number(text.replaceAll(",", "")) : 0;
 
 /** Trace the first reading that finds a message. Returns the `trail`, and the `digits` if they were read as an offset.
     readings: The arguments of `trace` that a typed text can mean, the most likely first. */
@@ -84,7 +87,7 @@ function follower(readings, given) {
         if (!(error.code < 500)) throw error;
         return { refusal: error.message, needsTopic: error.needsTopic };
       });
-    } else if (Object.keys(PENDING).some((outcome) => found.trail?.counts[outcome])) {
+    } else if (isPending(found.trail)) {
       const { message: { topic, offset }, messages, retained } = found.trail;
       // Each shard has its own offsets, so a trace by topic can only be repeated.
       const same = messages && !found.reading.offset ? found.reading : { topic, offset };
@@ -96,18 +99,19 @@ function follower(readings, given) {
 
 /** asked: The topic that a link names.
     offset: The offset that the link names, or 0 for the newest message.
+    revisits: Changes when the same link is clicked again. The topic may have a newer message by then.
     shards: How many shards there are. Each has its own offsets. */
-export function Trace({ asked, offset, shards }) {
+export function Trace({ asked, offset, revisits, shards, now }) {
   const field = useRef();
   const [current, setCurrent] = useState({});
   const trace = (readings, given = {}) => setCurrent({ load: follower(readings, given) });
-  const { value, failure } = useCurrent(async (ask) => ({ of: current, ...await current.load?.(ask) }), [current]);
+  const { value, failure, ...freshness } = useCurrent(async (ask) => ({ of: current, ...await current.load?.(ask) }), [current]);
   const { trail, digits, refusal, needsTopic } = value?.of === current ? value : {};
   useEffect(() => {
     if (!asked) return;
     field.current.value = asked; // set only once, so that an update does not overwrite what the user types
     trace([{ topic: asked, offset }]);
-  }, [asked, offset]);
+  }, [asked, offset, revisits]);
   const conditions = () => {
     const { at, shard } = field.current.form.elements;
     return { at_ms: at.value ? Date.parse(at.value) : 0, shard: shard?.value ? Number(shard.value) : undefined };
@@ -131,11 +135,12 @@ export function Trace({ asked, offset, shards }) {
           <select name="shard" aria-label="Shard">
             <option value="">All shards</option>${Array.from({ length: shards }, (_, i) => html`<option value=${i}>Shard ${i}</option>`)}
           </select>`}
-        <label>before <input name="at" type="datetime-local" step="1" /></label>
+        <label>before <input name="at" type="datetime-local" step="1" min="1970-01-02T00:00" /></label>
         <button>Trace</button>
       </form>
       ${(failure || refusal) && html`<p role="status"><${Sentence} text=${failure || refusal} /></p>`}
       ${Boolean(digits) && html`<button class="plain" onClick=${() => trace([{ topic: digits }], conditions())}>Trace the topic ${digits} instead</button>`}
+      ${isPending(trail) && html`<${Freshness} what="Outcomes" current=${freshness} now=${now} />`}
       ${trail?.retained && html`<${RetainedMessage} ...${trail.retained} />`}
       ${trail && (trail.message.offset > 0 || !trail.retained) && html`<${Trail} ...${trail} />`}
     </section>`;

@@ -1,6 +1,6 @@
 // Lists and edits the users of the password files.
 
-import { useState } from "./vendor/hooks.js";
+import { useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
 import { Action } from "./action.js";
 import { change } from "./api.js";
 import { count } from "./format.js";
@@ -35,7 +35,14 @@ export function Users({ now, passwords, setPasswords }) {
   const [outcome, setOutcome] = useState(null);
   const list = useList("users", query, PAGE);
   const { page } = list;
+  const box = useRef();
+  useLayoutEffect(() => { // the newest password is first, but the box may be scrolled, and a long name may fill it
+    const secret = box.current.querySelector(".secret");
+    box.current.scrollTop = secret ? secret.offsetTop + secret.offsetHeight - box.current.clientHeight : 0;
+  }, [passwords[0]]);
+  useLayoutEffect(() => { if (outcome?.isFailure) box.current.scrollTop = 0; }, [outcome]);
   const dismiss = (user, file) => setPasswords((shown) => shown.filter((one) => one.user !== user || one.file !== file));
+  /** Returns whether the change was made. */
   const edit = async (operation, user) => {
     setOutcome(null);
     try {
@@ -43,16 +50,20 @@ export function Users({ now, passwords, setPasswords }) {
       const { password, missing_shards } = await change(operation, { user, file });
       dismiss(user, file); // the user's earlier password has stopped working
       if (password) setPasswords((shown) => [{ user, file, password }, ...shown]);
-      setOutcome(html`<${Missing} shards=${missing_shards} />`);
+      setOutcome({ text: html`<${Missing} shards=${missing_shards} />` });
+      return true;
     } catch (error) {
       const advice = error.isUncertain && operation !== "user_delete" && " If so, nobody knows the generated password: click New password.";
-      setOutcome(html`<p class="loss"><${Sentence} text=${error.message} />${advice}</p>`);
+      setOutcome({ text: html`<p class="loss"><${Sentence} text=${error.message} />${advice}</p>`, isFailure: true });
+      return false;
     }
   };
-  const add = (event) => {
+  const add = async (event) => {
     event.preventDefault();
-    edit("user_add", event.target.elements.name.value.trim());
-    event.target.reset();
+    const field = event.target.elements.name;
+    const typed = field.value;
+    field.value = ""; // at once, so that a second Enter submits nothing
+    if (!await edit("user_add", typed.trim())) field.value ||= typed;
   };
   return html`
     <section aria-labelledby="users">
@@ -69,8 +80,8 @@ export function Users({ now, passwords, setPasswords }) {
           <input name="name" class="wide" placeholder="Name of a new user" aria-label="Name of a new user" autocomplete="off" required />
           <button>Add with a generated password</button>
         </form>`}
-      <div role="status" class="outcome">
-        ${outcome}
+      <div role="status" class="outcome" ref=${box}>
+        ${outcome?.text}
         ${passwords.map((one) => html`<${Credentials} key=${one.password} ...${one} onDismiss=${() => dismiss(one.user, one.file)} />`)}
       </div>
       <${Listing} list=${list} now=${now} empty=${query.search ? "No user matches." : undefined}>
