@@ -35,15 +35,15 @@ These failures never pause the sink's stored messages. Before you change a rule,
 of ``tests/broker_ext/sinks/mixed_traffic.py``.
 """
 
-from collections import Counter
 from itertools import islice
 from typing import Final
 
+from broker_ext.bridges.sending import REJECTIONS_MAX
 from broker_ext.sinks.policy import ERRORS_BEFORE_PAUSE, SendResult
-from broker_ext.sinks.qos0_buffer import Qos0Buffer, Qos0Message
+from broker_ext.sinks.qos0_buffer import Qos0Buffer, Qos0Drop, Qos0Message
+from broker_ext.sinks.state_order import BACKLOG_MAX, StateOrder
 from storage.api.outbox import Failure
 
-BACKLOG_MAX: Final = 10
 PAUSE_MS: Final = 1000
 QUICK_RETRIES: Final = 3
 WAIT_MS: Final = 50
@@ -61,7 +61,7 @@ PASSED_MAX: Final = 100
 """How many refused messages of its topic a message can pass. This limits the cost of a search."""
 TOPICS_MAX: Final = 100
 """How many topics with failures are remembered."""
-REFUSED: Final = "the endpoint refuses them, but accepts other messages"
+REFUSED: Final = Qos0Drop(1, "the endpoint refuses them, but accepts other messages")
 
 
 class Qos0Topics:
@@ -72,12 +72,13 @@ class Qos0Topics:
     is_stopping: the messages that are not sent within a few seconds will be dropped.
     """
 
-    def __init__(self, buffer: Qos0Buffer, *, is_ordered: bool) -> None:
+    def __init__(self, buffer: Qos0Buffer, order: StateOrder, *, is_ordered: bool) -> None:
         self.cause = ""
         self.is_stopping = False
         self._buffer = buffer
         self._is_ordered = is_ordered
-        self._in_flight: Counter[bytes] = Counter()
+        self._order = order
+        self._in_flight = order.in_flight
         self._refused: dict[bytes, int] = {}
         """The topics that may have refused messages, each with the end of its own wait, or else
         the time of its last refusal. They are in the order of their last refusals."""
@@ -88,7 +89,7 @@ class Qos0Topics:
         self._follower_ms = 0
         """When the refusal has arrived that the follower is for."""
         self._paused_until_ms = self._next_probe_ms = 0
-        self._errors = self._failed_topics = 0
+        self._errors = self._failed_topics = self._rejections = 0
         self._answered_ms = self._unstable_until_ms = 0
         self._patience = PATIENCE_MAX
         self._newest = -1
@@ -132,6 +133,8 @@ class Qos0Topics:
 
     def _ready(self, topic: bytes, now_ms: int) -> Qos0Message | None:
         """Return the first message of a topic that may be sent."""
+        if topic in self._order.held:
+            return None
         has_backlog = self._has_backlog(topic)
         is_free = self._is_ordered or has_backlog or topic not in self._in_flight
         if not (is_free or self._is_late(topic, now_ms)) or now_ms < self._refused.get(topic, 0):
@@ -177,7 +180,7 @@ class Qos0Topics:
     def begin_send(self, message: Qos0Message, now_ms: int) -> None:
         """Take a message from the buffer."""
         self._buffer.remove(message)
-        self._in_flight[message.entry.topic] += 1
+        self._order.begin_send(message.entry.topic)
         if message is self._follower or self._is_probe(message, now_ms):
             self._probe = message
 
@@ -187,17 +190,16 @@ class Qos0Topics:
         """Note the result of a send. A message that has failed is dropped or put back."""
         topic, is_probe = message.entry.topic, message is self._probe
         is_follower = message is self._follower
-        self._in_flight[topic] -= 1
-        if not self._in_flight[topic]:
-            del self._in_flight[topic]
+        self._order.end_send(topic)
         if is_probe:
             self._probe = self._follower = None
         if sent.is_unreachable:
             self._buffer.put_back(message)
             self._pause(sent, now_ms)
         elif sent.failure in {Failure.NONE, Failure.REJECTED}:
+            self._rejections = self._rejections + 1 if sent.failure else 0
             if sent.failure:
-                self._buffer.drop(1, sent.detail)
+                self._buffer.drop(Qos0Drop(1, sent.detail, self._rejections < REJECTIONS_MAX))
             if is_follower and len(self._buffer.of_topic(topic)) < BACKLOG_MAX:
                 self._buffer.drop_older(topic, lambda one: one.number < message.number, REFUSED)
             if self._errors and (is_follower or not is_probe):
@@ -209,7 +211,7 @@ class Qos0Topics:
             if sent.is_refused:
                 self._note_refusal(message, sent, now_ms, is_follower=is_follower)
             else:
-                self._buffer.drop(1, sent.detail)
+                self._buffer.drop(Qos0Drop(1, sent.detail))
         waiting = self._buffer.of_topic(topic)
         if not (waiting and waiting[0].refusals) and self._refused.get(topic, 0) <= now_ms:
             self._refused.pop(topic, None)
@@ -274,7 +276,7 @@ class Qos0Topics:
             due_ms = now_ms + min(WAIT_MS << min(message.waits, 16), WAIT_MS_MAX)
             message = message._replace(due_ms=due_ms, waits=message.waits + 1, overtaken=overtaken)
         if message.overtaken >= OVERTAKEN_MAX:
-            self._buffer.drop(1, REFUSED)
+            self._buffer.drop(REFUSED)
             self._patience = PATIENCE_MAX  # the endpoint was not the cause
             return
         self._buffer.put_back(message)

@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from tests.broker_ext.sinks.mixed_traffic import Traffic, rate_limit, run
+from tests.broker_ext.sinks.mixed_traffic import MixedSink, Traffic, rate_limit, run
+from tests.broker_ext.sinks.virtual_time import VirtualLoop, in_virtual_time
 
 BUSY, FAST = Traffic(50, 10), Traffic(50, 50)
 MANY_TOPICS, ONE_TOPIC = Traffic(20, 5, topics=500), Traffic(20, 5, topics=1)
@@ -99,3 +100,27 @@ def test_more_slowly_refused_devices_than_workers_stall_no_other():
     result = run(traffic, shedding(0), seconds=120)
     assert (result.qos0.share, result.qos1.share) == (1, 1)
     assert result.qos0.median_s < 0.1
+
+
+def with_bad_stored_messages(status):
+    """Run 10 QoS 0 messages a second beside a device whose QoS 1 messages all get a status."""
+    loop, chance = VirtualLoop(), random.Random(1)  # noqa: S311 - no secret
+    with in_virtual_time(loop, chance):
+        sink = MixedSink(Traffic(0, 0), lambda _, n: (200 if n % 6 else status, 0.02), loop, chance)
+        for number in range(1, 721):
+            loop.run(number * 83)
+            sink.offer(number, str(number % 6), qos=int(number % 6 == 0))
+        loop.run(loop.ms + 3000)
+    return sink
+
+
+@pytest.mark.parametrize("status", [500, 503])
+def test_qos_0_passes_the_pause_that_a_bad_device_causes(status):
+    sink = with_bad_stored_messages(status)
+    assert sink.dispatcher.policy.is_failing
+    assert len(sink.delivered_s) == 600
+
+
+@pytest.mark.parametrize("status", [404, 429])
+def test_qos_0_waits_out_a_pause_that_the_endpoint_asks_for(status):
+    assert with_bad_stored_messages(status).requests < 60

@@ -7,7 +7,7 @@ import pytest
 from broker_ext.sinks.policy import ERRORS_BEFORE_PAUSE, SendResult
 from broker_ext.sinks.qos0_buffer import Qos0Buffer, Qos0Message
 from broker_ext.sinks.qos0_policy import Qos0Policy
-from broker_ext.sinks.qos0_topics import BACKLOG_MAX
+from broker_ext.sinks.state_order import BACKLOG_MAX
 from broker_ext.sinks.webhook import result_of
 from storage.api import Entry
 from tests.broker_ext.sinks.mixed_traffic import rate_limit
@@ -27,8 +27,8 @@ class Webhook:
         for number, topic in enumerate(topics):
             self.buffer.add(Qos0Message(number, 0, 0, Entry(0, b"%d" % topic, b"", 0)))
 
-    def _drop(self, count, _why):
-        self.dropped += count
+    def _drop(self, drop):
+        self.dropped += drop.messages
 
     def _take(self):
         return self.policy.take(self.workers, self.now_ms, has_due=False, has_unsent=False)
