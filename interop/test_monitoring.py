@@ -23,6 +23,7 @@ from broker_ext.config.bridges import bridges_settings
 from broker_ext.config.settings import AdminSettings
 from broker_ext.config.sinks import WebhookSettings
 from broker_ext.metrics.problem_kinds import ProblemKind
+from broker_ext.sinks.qos0_buffer import Qos0Drop
 from interop.support.prometheus import FIRING, check_alerts, require, scrape
 from tests.broker_ext.admin.conftest import chromium
 from tests.broker_ext.admin.control_socket import command, controlled
@@ -83,6 +84,7 @@ CHECKS = {
     "disk": ("HealthCheckWarns", "3% of the disk"),
     "sessions": ("HealthCheckWarns", "90% of max_messages|max_messages is at 9 of 10"),
     "sinks": ("SinkDown", "cannot deliver|erp has 1 queued: failing"),
+    "qos0": ("HealthCheckWarns", "erp has dropped 1 QoS 0"),
     "handlers": ("ProgramAbsent", "program.absent|without their program|program is not running"),
     "acl": ("FleetIsShutOut", "fleet denied|ACL denies"),
     "access": ("HealthCheckWarns", "access file cannot be loaded"),
@@ -119,6 +121,8 @@ async def upset_by_traffic(broker, check):
         case "sinks":
             await publisher.deliver(b"orders", b"1")
             await until(lambda: broker.core.sinks.sinks[0].trouble)
+        case "qos0":
+            broker.core.sinks.sinks[0]._drop_qos0(Qos0Drop(1, "HTTP 500"))
         case "retained":
             for number in range(9):
                 publisher.publish(b"state/%d" % number, b"1", 0, retain=True)
@@ -142,7 +146,7 @@ async def upset(site, check):
             core.committer.note_space = lambda **_: None
         case "disk":
             site.disk.free = site.disk.total * 0.03
-        case "sessions" | "sinks" | "retained" | "parked":
+        case "sessions" | "sinks" | "qos0" | "retained" | "parked":
             await upset_by_traffic(broker, check)
         case "logins":
             core.events.problems.login_check_failed(now_ms)

@@ -61,3 +61,33 @@ def test_qos_0_is_posted_once_by_default(options, posts, rules):
     now += 30
     facts.add(Ended)
     assert [finding.rule for finding in find_violations(facts)] == rules
+
+
+@pytest.mark.parametrize(
+    ("posts", "rules"),
+    [
+        ([b"m1", b"m2"], []),
+        ([b"m2", b"m1", b"m2"], []),
+        ([b"m2", b"m1"], ["out-of-order"]),
+        ([b"m1", b"m2", b"m2"], ["duplicate"]),
+    ],
+)
+def test_the_newest_state_is_repeated_after_an_older_one_and_only_then(posts, rules):
+    now = 0.0
+    facts = Facts(lambda: now)
+    facts.add(Up, {"sinks": {"hook": {"filters": ["t"]}}})
+    now = 30.0
+    facts.add(Sent, LINK, Connect(4, b"publisher", True))
+    facts.add(Got, LINK, Connack(False, 0))
+    facts.add(Sent, LINK, Publish(3, b"t", 1, b"m1"))
+    facts.add(Got, LINK, Puback(1))
+    now += 0.1
+    facts.add(Sent, LINK, Publish(1, b"t", 0, b"m2"))
+    facts.add(Sent, LINK, Pingreq())
+    facts.add(Got, LINK, Pingresp())
+    for key in posts:
+        now += 0.1
+        facts.add(Posted, key, "accepted")
+    now += 30
+    facts.add(Ended)
+    assert [finding.rule for finding in find_violations(facts)] == rules

@@ -1,6 +1,6 @@
 """Checks the admin API's responses, and that webhooks receive their messages (P17)."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from math import inf
 
 from tests.simulation.facts import Answering
@@ -30,6 +30,7 @@ def findings(evidence, outcomes):
                 yield Finding("wrong-count", text, answer.at, row["client_id"])
     yield from _posted(evidence, outcomes)
     yield from _posted_qos0(evidence)
+    yield from _newest_states(evidence)
 
 
 def _wrong_row(evidence, outcomes, answer, row):
@@ -136,7 +137,9 @@ def _posted_qos0(evidence):
             continue
         count, due = posts[message.key], time.by(message.routed)
         evidence.reached["QoS 0 posted"] += count > 0
-        if count > {None: message.copies, True: inf, False: 0}[mode]:
+        if count > {None: message.copies, True: inf, False: 0}[mode] and not evidence.grants(
+            manual.NEWEST_REPEATED if mode is None and _was_replaced(evidence, message) else None
+        ):
             text = f"the webhook got {message} {count} times"
             yield Finding("duplicate", text, time.ended, SINK, message)
         may_be_dropped = (
@@ -149,6 +152,50 @@ def _posted_qos0(evidence):
         )
         if mode is not False and not (count or may_be_dropped):
             yield Finding("lost", f"the webhook never got {message}", time.ended, SINK, message)
+
+
+def _posted_states(evidence):
+    """Return the posts of retained messages by topic, each with its message."""
+    states = defaultdict(list)
+    for post in evidence.posts:
+        if (message := evidence.messages.get(post.key.decode())) and message.retain:
+            states[message.topic].append((post, message))
+    return states
+
+
+def _last_empty_post(evidence):
+    """Return when the deletion of a retained message was last posted. Its topic is unknown."""
+    return max((post.at for post in evidence.posts if not post.key), default=-inf)
+
+
+def _was_replaced(evidence, message):
+    """Return whether a state that may be older was accepted after this message was first posted."""
+    states = _posted_states(evidence)[message.topic]
+    first = min((post.at for post, one in states if one is message), default=inf)
+    return _last_empty_post(evidence) >= first or any(
+        post.outcome == "accepted" and post.at >= first and one.sent <= message.routed
+        for post, one in states
+        if one is not message or one.copies > 1
+    )
+
+
+def _newest_states(evidence):
+    """If the endpoint accepts an old state last, a newer state must follow."""
+    time = evidence.time
+    failures = [one.at for one in evidence.of(Answering) if one.outcome != "accepted"]
+    unclear_until = max([_last_empty_post(evidence), *failures])
+    for states in _posted_states(evidence).values():
+        last, old = states[-1]
+        if last.outcome != "accepted" or old.copies > 1 or last.at <= unclear_until:
+            continue
+        for post, new in states:
+            is_newer = post.outcome == "accepted" and old.accepted < new.sent
+            is_remembered = not time.has_trouble(post.at - GRACE_S, last.at + GRACE_S)
+            is_due = last.at + GRACE_S < time.ended < inf and evidence.lifetime_s(new)[0] == inf
+            if is_newer and is_remembered and is_due:
+                text = f"the webhook ends with {old} instead of {new}"
+                yield Finding("out-of-order", text, last.at, SINK, old)
+                break
 
 
 def _due_at_endpoint(evidence, message):
