@@ -74,13 +74,13 @@ def _type_decoder(kind: Any, members: list[Any]) -> PayloadDecoder:
         return _pydantic_decoder(kind, parts, is_text=is_text)
     try:
         decode = _msgspec_decoder(kind, parts)
-    except TypeError as refusal:
+    except (TypeError, RecursionError) as refusal:  # the latter for an alias that contains itself
         try:  # pydantic also knows a union of dataclasses, and classes such as IPv4Address
             return _pydantic_decoder(kind, parts, is_text=is_text)
         except ImportError:
             raise TypeError(f"{refusal}; pydantic decodes more types, if installed") from None
         except TypeError:
-            raise refusal from None
+            raise TypeError(refusal) from None
     return (lambda payload: msgspec.convert(payload.decode(), kind)) if is_text else decode
 
 
@@ -154,6 +154,9 @@ def _inner_parts(part: Any) -> list[Any]:
         return [part.__value__]
     if isinstance(part, NewType):
         return [part.__supertype__]
+    if get_origin(part) is Annotated:
+        kind, *notes = get_args(part)
+        return [kind, *(one for one in notes if _is_of_pydantic(one) or not isinstance(one, type))]
     if origin := get_origin(part):
         is_generic = isinstance(origin, TypeAliasType) or _has_fields(origin)
         return [*get_args(part), origin] if is_generic else list(get_args(part))
@@ -187,6 +190,6 @@ def _is_unknown_class(part: object) -> bool:
     """Msgspec accepts such a class in a type, and then refuses each payload."""
     return (
         isinstance(part, type)
-        and part is not object
+        and part not in {object, msgspec.UnsetType}
         and isinstance(msgspec.inspect.type_info(part), msgspec.inspect.CustomType)
     )

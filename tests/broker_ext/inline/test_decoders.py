@@ -34,6 +34,10 @@ class Bounded(msgspec.Struct):
     celsius: Annotated[float, msgspec.Meta(ge=-90, le=90)]
 
 
+class Partial(msgspec.Struct):
+    celsius: float | msgspec.UnsetType = msgspec.UNSET
+
+
 class Switch(Enum):
     ON = "on"
 
@@ -60,6 +64,7 @@ class Undefined:
 
 
 type MaybeReading = Reading | None
+type Nested = int | list[Nested]
 type Many[One] = list[One]
 Percent = NewType("Percent", int)
 
@@ -88,6 +93,8 @@ def without_pydantic(monkeypatch):
         (Any, b"[1]", [1]),
         (float, b" 7\n", 7.0),
         (Percent, b"7", 7),
+        (Annotated[int, Unknown], b"7", 7),
+        (Partial, b"{}", Partial()),
         (int | list[int], b"[7]", [7]),
         (Reading | None, b"", None),
         (MaybeReading, b"", None),
@@ -160,6 +167,7 @@ def test_a_union_of_dataclasses_is_refused_without_pydantic():
 @pytest.mark.usefixtures("pydantic")
 def test_pydantic_decodes_what_msgspec_cannot():
     assert decoder_of(Reading | Door)(b'{"is_open": true}') == Door(is_open=True)
+    assert decoder_of(Nested)(b"[[1]]") == [[1]]
     assert decoder_of(list[IPv4Address])(b'["127.0.0.1"]') == [IPv4Address("127.0.0.1")]
 
 
