@@ -81,3 +81,16 @@ async def test_a_name_has_one_use(tmp_path):
             await plugin.subscribe("app", "t/#").__aenter__()
         with pytest.raises(TypeError, match="needs a name"):
             plugin.handler(print)
+
+
+async def test_the_plugin_takes_typed_handlers_and_subscriptions(tmp_path):
+    got = []
+    async with running(tmp_path) as broker:
+        broker.plugin.handler("app", "s/{room}", payload=float)(got.append)
+        await broker.plugin.handlers_idle()
+        async with broker.plugin.subscribe(None, "s/{room}", payload=float) as messages:
+            await broker.plugin.publish("s/hall", "n/a")
+            await broker.plugin.publish("s/hall", "21.5")
+            await broker.plugin.handlers_idle()
+            got.append(await anext(messages))
+    assert [(one.data, one.params) for one in got] == [(21.5, {"room": "hall"})] * 2

@@ -56,6 +56,9 @@ async def declare_on_{owner}(owner: {owner}, given: InlineMessage[Reading]) -> N
     @owner.handler("f", "s/#", payload=unpack, batch=500)
     def decoded_many(messages: list[InlineMessage[Reading]]) -> None: ...
 
+    @owner.handler("o", "s/#", payload=Reading)
+    def wider(message: InlineMessage[Reading | None]) -> None: ...
+
     @owner.handler("g", "s/#", payload=str)
     def text(message: InlineMessage[str]) -> None: ...
 

@@ -26,3 +26,15 @@ async def test_only_a_call_that_succeeds_answers_a_client_of_another_shard(
         await idle(shards[0])
         await shards.settle()
         await device.quiet()
+
+
+async def test_a_typed_handler_gets_the_readings_of_another_shard(tmp_path, monkeypatch):
+    async def double(message):
+        message.publish(f"out/{message.params['room']}", 2 * message.data)
+
+    monkeypatch.chdir(tmp_path)
+    async with sharded(tmp_path) as shards:
+        device = await shards.subscriber(1, b"out/hall")
+        await add(shards[0], double, filters=["s/{room}"], payload=int)
+        await (await shards.connect(1)).deliver(b"s/hall", b"1", b"bad", b"2")
+        assert await device.payloads(2) == [b"2", b"4"]
