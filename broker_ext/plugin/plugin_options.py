@@ -36,7 +36,7 @@ def parse_options(
         (
             one.name,
             Any if one.name in undefined else kinds[one.name],
-            field(default=one.default, default_factory=one.default_factory),  # type: ignore[call-overload]
+            field(default=one.default, default_factory=one.default_factory),
         )
         for one in fields(config)
         if one.init
