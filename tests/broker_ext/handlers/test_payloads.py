@@ -12,8 +12,10 @@ import pytest
 from broker_ext import DurableBroker
 from broker_ext.admin.outbox import outbox_reissue
 from broker_ext.handlers.declaration import Handler
+from broker_ext.handlers.pause import FAILURES_BEFORE_PAUSE
 from broker_ext.handlers.rejected_topics import IN_A_ROW_MIN
 from tests.broker_ext.inline.programs import (
+    CLIENT_ID,
     HOUR_MS,
     add,
     create,
@@ -103,7 +105,7 @@ async def test_invalid_payloads_count_as_errors_and_stay_out_of_the_log(
     await look(broker)
     assert (calls, list(problems(broker))) == ([], ["topics_rejected"])
     assert b"secret" in (await dead_letters(broker))[0].said
-    assert "secret" not in caplog.text
+    assert (caplog.text.count("does not fit"), "secret" in caplog.text) == (1, False)
 
 
 @pytest.mark.parametrize("payload", [list, Reading, json.loads])
@@ -158,6 +160,13 @@ async def test_the_decoder_of_a_plain_function_runs_in_its_thread(broker):
     await publish(broker, 1)
     await idle(broker)
     assert threads == ["handler app"] * 2
+
+
+async def test_a_bad_payload_does_not_hide_an_outage(broker):
+    await add(broker, lambda _message: 1 / 0, payload=int)
+    await publish(broker, *[1, "n/a"] * FAILURES_BEFORE_PAUSE)
+    await idle(broker)
+    assert broker.core.handlers.runners[CLIENT_ID].policy.is_pausing
 
 
 async def test_naming_a_level_keeps_the_backlog_and_repeats_no_retained_message(broker, calls):

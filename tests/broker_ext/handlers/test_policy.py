@@ -13,7 +13,7 @@ from storage.api import Entry
 PLAIN = {}
 DECLARED = {"reject_on": (ValueError, KeyError), "wait_on": ConnectionError}
 SUBCLASS = {"reject_on": BrokenPipeError, "wait_on": OSError}
-READING = SimpleNamespace(topic="s/1")
+READING = SimpleNamespace(topic="s/1", said=b"")
 
 
 class BothError(OSError, ValueError):
