@@ -70,7 +70,7 @@ def program_of(page):
 
 def handler_for_meters(page):
     handler = re.search(r"@broker\.handler.*?\n\n\n", program_of(page), re.DOTALL)[0]
-    return handler.replace('"readings"', '"meters"').replace("sensors/+", "meters/+")
+    return handler.replace('"readings"', '"meters"').replace("sensors/", "meters/")
 
 
 def imported(text):
@@ -133,11 +133,10 @@ def route():
 
 @pytest.mark.parametrize("page", FILES)
 def test_a_row_that_violates_an_added_constraint_is_reported(page, caplog):
-    """SQLite stores NaN as NULL."""
-    text = program_of(page).replace("room, value, time", "room, value NOT NULL, time")
+    text = program_of(page).replace("room, value, time", "room, value CHECK (value >= 0), time")
     names = imported(text)
     with BackgroundBroker.of(names["broker"]) as running:
-        running.publish("sensors/1", "nan")
+        running.publish("sensors/1", -1)
         running.publish("sensors/1", "1")
         running.handlers_idle()
     names["db"].close()
@@ -146,14 +145,16 @@ def test_a_row_that_violates_an_added_constraint_is_reported(page, caplog):
 
 
 def test_a_list_with_one_violation_keeps_its_good_rows_and_answers_each_once():
-    text = program_of("batches").replace("room, value, time", "room, value NOT NULL, time")
+    text = program_of("batches").replace(
+        "room, value, time", "room, value CHECK (value >= 0), time"
+    )
     names = imported(text)
     good = [n for n in range(READINGS) if n != 25]
     with BackgroundBroker.of(names["broker"]) as running, Device(running.port, "heater") as heater:
         heater.subscribe("cmd/#")
         with names["lock"]:  # so that the readings arrive in a list
             for n in range(READINGS):
-                running.publish(f"sensors/{n}", str(n) if n in good else "nan")
+                running.publish(f"sensors/{n}", n if n in good else -1)
         running.handlers_idle()
         heater.texts(len(good))
     names["db"].close()
@@ -213,7 +214,9 @@ async def loops(schema_change, **payloads):
         db.executescript(schema_change)
         async with broker, AsyncExitStack() as stack:
             for prefix, values in payloads.items():
-                messages = await stack.enter_async_context(broker.subscribe(prefix, f"{prefix}/#"))
+                messages = await stack.enter_async_context(
+                    broker.subscribe(prefix, f"{prefix}/#", payload=float)
+                )
                 for value in values:
                     await broker.publish(f"{prefix}/1", value)
                 coroutines.append(names["loop"](messages))
@@ -238,7 +241,8 @@ async def test_a_failed_write_of_one_loop_acknowledges_nothing_and_leaves_anothe
 
 
 async def test_a_loop_continues_after_a_row_that_violates_an_added_constraint():
-    table = "DROP TABLE readings; CREATE TABLE readings (id PRIMARY KEY, topic, value NOT NULL)"
-    async with loops(table, sensors=["1", "nan", "2"]) as (sensors,):
+    columns = "id PRIMARY KEY, topic, value CHECK (value >= 0)"
+    table = f"DROP TABLE readings; CREATE TABLE readings ({columns})"
+    async with loops(table, sensors=["1", "nan", "-1", "2"]) as (sensors,):
         await until(lambda: stored_values("ordered.db") == [1, 2])
         assert not sensors.done()

@@ -21,7 +21,7 @@ import pytest
 
 from interop.support import manual_programs as programs
 from interop.support.deployment import deployment, kill
-from interop.support.manual_programs import block_with, edit, example, model_parser, reading
+from interop.support.manual_programs import block_with, edit, example, reading
 from tests.broker_ext.access.deployment import printed
 from tests.support.device import Device
 from tests.support.ports import is_listening
@@ -139,7 +139,8 @@ def test_violations(deployment, kind, outcome):
         program.query += " WHERE payload BETWEEN 1 AND 50"  # the new table also gets the bad rows
         program.restart()
     else:
-        wait_until(lambda: deployment.count("dead" if outcome is HOLDS else "waiting") == 200)
+        failures = 100 * program.readers + 100
+        wait_until(lambda: deployment.count("dead" if outcome is HOLDS else "waiting") == failures)
     wait_until(lambda: program.has(good))
 
 
@@ -189,7 +190,7 @@ def test_no_broker(deployment, kind, outcome):
 @pytest.mark.parametrize("kind", [programs.Receiving, programs.Batches, programs.Ordered])
 def test_the_model_rejects_each_bad_payload_and_ignores_other_fields(deployment, kind):
     program = kind(deployment)
-    program.parser = model_parser()
+    program.parser = block_with("receiving", "BaseModel")
     program.started()
     bad = (BAD_PAYLOADS + ODD_PAYLOADS) * 10
     batteries = [80, 87.5, 255, None, math.nan, {"volts": 3}]
@@ -206,12 +207,13 @@ def test_the_model_rejects_each_bad_payload_and_ignores_other_fields(deployment,
 )
 def test_a_mistyped_attribute_of_the_model_rejects_no_message(deployment, kind, outcome):
     program = kind(deployment)
-    program.parser = edit(model_parser(), ").celsius", ").celcius")
-    program.started()
+    program.install()
+    mistyped = edit(program.text(), "data.celsius", "data.celcius")
+    deployment.write(program.source, mistyped)
+    program.start()
     with program.sensor() as sensor:
         sensor.deliver(program.topic, reading(1))
     wait_until(program.has_failed if outcome is FAILS else lambda: deployment.count("waiting"))
-    program.parser = model_parser()
     program.install()
     program.restart()
     wait_until(lambda: program.has([1]))
@@ -220,9 +222,13 @@ def test_a_mistyped_attribute_of_the_model_rejects_no_message(deployment, kind, 
 
 @pytest.mark.parametrize("kind", [programs.Django, programs.DjangoOnSqlite])
 def test_django_rejects_a_run_of_readings_that_are_not_finite(deployment, kind):
-    """Unlike in `violations`, `reject_on` is as printed, without IntegrityError."""
-    program = kind(deployment).started()
-    program.send([*[math.nan] * 198, math.inf, -math.inf, 1])
+    """Unlike in `violations`, the program is as printed, without IntegrityError in `reject_on`."""
+    program = kind(deployment)
+    program.install()
+    deployment.write(program.source, printed("frameworks", program.source))
+    program.start()
+    with program.sensor() as sensor:
+        sensor.deliver(program.topic, *["nan", '"nan"', "inf", '"inf"', '"-inf"'] * 40, "1")
     wait_until(lambda: program.values() == [1])
     wait_until(lambda: deployment.count("dead") == 200)
 

@@ -1,7 +1,8 @@
 """The programs of the manual and the examples, extended as a reader would extend them.
 
-The reader's payloads are JSON, and ``parse`` can raise ValueError, KeyError and TypeError, unless
-the reader uses the manual's model. Each program stores its values in a database, or prints them.
+The reader's payloads are JSON. A handler or a subscription decodes them into ``Measurement``. Other
+programs call ``parse``, which can raise ValueError, KeyError and TypeError. Each program stores its
+values in a database, or prints them.
 """
 
 # ruff: noqa: RUF012 - no test changes the options of a class
@@ -21,7 +22,7 @@ from interop.support.webhook import SECRET
 from tests.broker_ext.access.deployment import printed
 from tests.support.amqtt_broker import DURABLE
 from tests.support.device import Device
-from tests.support.manual import PAGES, blocks
+from tests.support.manual import blocks
 from tests.support.npm import install
 from tests.support.ports import is_listening
 from tests.support.waiting import wait_until
@@ -32,7 +33,11 @@ DECODE = 'message.payload.decode(errors="replace")'
 PRINTED_VALUE = '"value:", parse(message.payload)'
 
 PARSER = """
-import json
+import dataclasses, json
+
+@dataclasses.dataclass
+class Measurement:
+    celsius: float
 
 def parse(payload):
     try:
@@ -55,15 +60,17 @@ def edit(text, old, new):
     return text.replace(old, new)
 
 
-def parsing(text, old="float(message.payload)", new="parse(message.payload)"):
+def parsing(text, old, new="parse(message.payload)"):
     return "from reader import parse\n" + edit(text, old, new)
 
 
-def model_parser():
-    """Return a ``parse`` with the model of the page `receiving`, called as that page says."""
-    call = re.search(r"`(\w+\.model_validate_json.*?)`", (PAGES / "receiving.md").read_text())[1]
-    parse = f"def parse(payload): return {edit(call, 'message.payload', 'payload')}"
-    return block_with("receiving", "BaseModel") + parse
+def with_model(text):
+    """Replace a program's numbers with JSON, as the page `receiving` says."""
+    text, count = re.subn(r"payload=(float|Finite(Float)?)", "payload=Measurement", text)
+    assert count, "the program no longer takes numbers"
+    return "from reader import Measurement\n" + re.sub(
+        r"\b(message|one)\.data", r"\g<0>.celsius", text
+    )
 
 
 def reading(value):
@@ -75,6 +82,7 @@ class Program:
 
     broker_options: of the separate broker, or None if the program contains the broker.
     column: the text in CREATE TABLE that a constraint can follow, and the column's name.
+    readers: how many handlers make a dead letter of a bad payload.
     password: of the device `sensor`.
     is_repaired: whether the reader has made the parser catch its exceptions.
     parser: the text of reader.py, or None for PARSER.
@@ -83,6 +91,7 @@ class Program:
     source = "program.py"
     topic = "sensors/sensor"
     has_wildcard = True
+    readers = 1
     broker_options = None
     database = None
     query = "SELECT value FROM readings"
@@ -191,7 +200,8 @@ class Readme(Program):
     def text(self):
         readme = (INTEROP.parent / "README.md").read_text()
         text = re.search(r"```python\n(.*?)```", readme, re.DOTALL)[1]
-        return parsing(edit(text, "DurableBroker()", f"DurableBroker({BIND})"), new=PRINTED_VALUE)
+        text = edit(text, "DurableBroker()", f"DurableBroker({BIND})")
+        return with_model(edit(text, "message.data", '"value:", message.data'))
 
 
 class Tutorial(Program):
@@ -199,7 +209,7 @@ class Tutorial(Program):
 
     def text(self):
         text = edit(printed("tutorial", "backend.py"), 'admin="on"', BIND)
-        return parsing(edit(text, "message.publish(", 'print("value:", value); message.publish('))
+        return with_model(edit(text, "    room =", '    print("value:", message.data)\n    room ='))
 
 
 class Existing(Program):
@@ -226,7 +236,7 @@ class Receiving(OnSqlite):
     column = "PRIMARY KEY, room, value", "value"
 
     def text(self):
-        return parsing(edit(printed("receiving", "backend.py"), 'admin="on"', BIND))
+        return with_model(edit(printed("receiving", "backend.py"), 'admin="on"', BIND))
 
 
 class Embedding(Receiving):
@@ -234,7 +244,7 @@ class Embedding(Receiving):
 
     def text(self):
         self.deployment.configure()
-        return parsing(printed("embedding", "backend.py"))
+        return with_model(printed("embedding", "backend.py"))
 
 
 class Attached(Embedding):
@@ -255,7 +265,7 @@ class Batches(Receiving):
     """The handler that takes lists."""
 
     def text(self):
-        return parsing(printed("batches", "batches.py"))
+        return with_model(printed("batches", "batches.py"))
 
 
 class Ordered(OnSqlite):
@@ -264,14 +274,10 @@ class Ordered(OnSqlite):
     file, column = "ordered.db", ("PRIMARY KEY, topic, value", "value")
 
     def text(self):
-        return parsing(printed("subscribe", "ordered.py"))
+        return with_model(printed("subscribe", "ordered.py"))
 
     def is_ready(self):
         return super().is_ready() and self.deployment.has_session("$inline/ordered")
-
-    def count_failures(self):
-        """The broker does not warn of the loop's dead letters, so each needs a line in the log."""
-        return min(super().count_failures(), self.deployment.log().count("WARNING root: rejected"))
 
 
 class DjangoCommand(Program):
@@ -288,11 +294,11 @@ class DjangoCommand(Program):
         if is_constrained:  # the page then advises to reject IntegrityError
             column = "unused int CHECK (value BETWEEN 0 AND 1000)"  # SQLite has no ADD CHECK
             self.database.rows(f"ALTER TABLE fleet_reading ADD {column}")
-            text = edit(self.text(), "reject_on=(", "reject_on=(IntegrityError, ")
+            text = edit(self.text(), "reject_on=DataError", "reject_on=(DataError, IntegrityError)")
             self.deployment.write(self.source, f"from django.db import IntegrityError\n{text}")
 
     def text(self):
-        return parsing(printed("frameworks", self.source))
+        return with_model(printed("frameworks", self.source))
 
     def launch(self):
         return self.deployment.start(*django_project.MANAGE, "mqtt")
@@ -309,13 +315,14 @@ class DjangoOnSqlite(OnSqlite, DjangoCommand):
 class WebReadings(OnPostgreSql):
     """The complete backend with FastAPI."""
 
+    readers = 2
     topic, column = "sensors/sensor/t", ("PRIMARY KEY, topic text, value float", "value")
 
     def text(self):
         self.deployment.setenv("DATABASE_URL", self.database.address)
         self.deployment.write("web_readings.acl", example("web_readings.acl"))
-        text = example("web_readings.py")
-        return edit(text, "= float(payload)", '= float(json.loads(payload)["celsius"])')
+        text, receipts = example("web_readings.py").split("INSERT_COMMAND = ")
+        return f"{with_model(text)}INSERT_COMMAND = {receipts}"
 
     def launch(self):
         return self.deployment.uvicorn()
