@@ -16,7 +16,7 @@ from broker_ext.config.data_directory import default_data
 from broker_ext.system.commands import COMMAND, command
 
 if TYPE_CHECKING:
-    from broker_ext.admin.responses import ProblemRow, QueueRow
+    from broker_ext.admin.responses import ParkedRow, ProblemRow, QueueRow
 
 COUNT_S: Final = 3.0
 """How long `problems` waits for the number of dead letters."""
@@ -29,9 +29,19 @@ def data_option(data: Path) -> list[str]:
 
 def locate_commands(problems: Iterable[ProblemRow], data: Path) -> None:
     """Add the data directory to each command in the texts of some problems."""
-    if option := shlex.join(data_option(data)):
-        for problem in problems:
-            problem["text"] = COMMAND.sub(lambda found: f"`{found[1]} {option}`", problem["text"])
+    for problem in problems:
+        problem["text"] = _located(problem["text"], data)
+
+
+def locate_cures(parked: Iterable[ParkedRow], data: Path) -> None:
+    """Add the data directory to the command in the advice for each parked backlog."""
+    for backlog in parked:
+        backlog["advice"] = _located(backlog["advice"], data)
+
+
+def _located(text: str, data: Path) -> str:
+    option = shlex.join(data_option(data))
+    return COMMAND.sub(lambda found: f"`{found[1]} {option}`", text) if option else text
 
 
 def leave_out_commands(problems: Iterable[ProblemRow]) -> None:

@@ -18,6 +18,7 @@ class BrokerOrStore:
     """
 
     def __init__(self, store: StoreOptions) -> None:
+        self.data = store.data
         self._store = store
         self._offline: Any = None
         self._missing: set[int] = set()

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from broker_ext.admin.client import ANSWER_S, call, pages
+from broker_ext.cli.advice import locate_cures
 from broker_ext.cli.checks import check_lines, shown_by_losses, unhealthy_checks
 from broker_ext.cli.options import DataOption, JsonOption, LimitOption
 from broker_ext.cli.printing import (
@@ -72,6 +73,7 @@ def history(data: DataOption = DEFAULT_DATA, as_json: JsonOption = False) -> Non
         print_json({**found, "losses": losses})
         return
     queues: list[QueueRow] = call(data, "outbox_backlog")
+    locate_cures(losses["parked"], data)
     checks = check_lines(unhealthy_checks(data), shown_by_losses(losses, queues))
     for line in (*checks, history_line(found, losses), *loss_lines(losses, queues)):
         print_wrapped(line)

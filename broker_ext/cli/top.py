@@ -14,7 +14,7 @@ from broker_ext.admin.client import call
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.cli import session_views as views
 from broker_ext.cli import shards as shard_views
-from broker_ext.cli.advice import leave_out_commands
+from broker_ext.cli.advice import leave_out_commands, locate_cures
 from broker_ext.cli.checks import check_lines, shown_by_losses, shown_by_problems, unhealthy_checks
 from broker_ext.cli.printing import (
     history_line,
@@ -144,7 +144,7 @@ def _summary(
     flow += [now.flow(name, before) for name in ("published", "delivered")]
     queues, losses = call(data, "outbox_backlog"), call(data, "losses")
     listed = [queue for queue in queues if queue["kind"] == "bridge" or "handler" in queue]
-    sinks = [one for one in queues if one not in listed and not one["queue"].startswith("$inline/")]
+    sinks = [one for one in queues if one not in listed and not one["queue"].startswith("$")]
     if backlog := sum(queue["backlog"] for queue in sinks):
         flow.append(f"{backlog:,} queued for sinks")
     dead = sum(queue["dead"] for queue in queues)
@@ -162,6 +162,7 @@ def _summary(
     for queue in listed:
         if not queue["trouble"]:  # `loss_lines` reports failing bridges
             yield queue_line(queue), ""
+    locate_cures(losses["parked"], data)
     for line in loss_lines(losses, queues):
         yield line, ""
     for line in views.problem_lines(problems):

@@ -64,7 +64,8 @@ class ParkedBacklog(NamedTuple):
             cure = (
                 f"The {self.kind} is no longer configured, but still queues new messages. To "
                 f"deliver them, configure it under the name {self.name!r} again, and restart. "
-                "After a rename, that repeats what the new name has delivered meanwhile."
+                f"If a new {self.kind} for the same receiver has replaced it, change only that "
+                f"{self.kind}'s name, which repeats what the new name has delivered meanwhile."
             )
         elif not self.is_configured:
             cure = (

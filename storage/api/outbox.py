@@ -659,10 +659,6 @@ class OutboxReads(Protocol):
         """Count the waiting messages of a queue. Each message costs a read."""
         ...
 
-    async def receivers(self, queue: bytes) -> dict[bytes, int]:
-        """Count the waiting messages of a queue by ``destination``. Each message costs a read."""
-        ...
-
     async def waiting_messages(self, queue: bytes) -> list[Message]:
         """Return a queue's waiting messages by id, without bodies. Each message costs a read."""
         ...

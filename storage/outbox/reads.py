@@ -1,7 +1,6 @@
 """Implements ``Store.outbox``: read-only queries for queue counts, dead letters and audit
 records."""
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
@@ -41,17 +40,6 @@ def backlog(txn: ReadTxn) -> list[Backlog]:
         oldest_due_ms = 0 if first is None else int.from_bytes(first[0][8:16], "big")
         found.append(read_queue(txn, number).backlog(oldest_due_ms))
     return found
-
-
-def _waiting_rows(txn: ReadTxn, queue: bytes) -> Iterator[MessageRow]:
-    if (packed := txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + queue)) is not None:
-        due = txn.scan(Space.OUTBOX_DUE, packed, U64.pack(int.from_bytes(packed, "big") + 1))
-        yield from _sound_rows(txn, (key for key, _ in due))
-
-
-def receivers(txn: ReadTxn, queue: bytes) -> dict[bytes, int]:
-    """Count the undamaged waiting messages of a queue by their destinations."""
-    return Counter(row.destination for row in _waiting_rows(txn, queue))
 
 
 def _waiting_rows(txn: ReadTxn, queue: bytes) -> Iterator[MessageRow]:
@@ -200,9 +188,6 @@ class Reads:
 
     async def waiting(self, queue: bytes) -> WaitingCounts:
         return await self._read(lambda txn: waiting(txn, queue))
-
-    async def receivers(self, queue: bytes) -> dict[bytes, int]:
-        return await self._read(lambda txn: receivers(txn, queue))
 
     async def waiting_messages(self, queue: bytes) -> list[Message]:
         return await self._read(lambda txn: waiting_messages(txn, queue))

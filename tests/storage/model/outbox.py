@@ -4,7 +4,6 @@ The model follows only the contract, and favours clarity over speed: every query
 messages. It shares value types with the engine, but neither its tables nor its state transitions.
 """
 
-from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
@@ -434,11 +433,6 @@ class OutboxModel:
         new = [_body_bytes(one) for one in waiting if not one.failure]
         retries = [_body_bytes(one) for one in waiting if one.failure]
         return WaitingCounts(len(new), sum(new), len(retries), sum(retries))
-
-    def receivers(self, queue: bytes) -> dict[bytes, int]:
-        """See storage.outbox.OutboxReads."""
-        waiting = (one for one in self._messages(queue) if one.state is State.WAITING)
-        return Counter(one.destination for one in waiting)
 
     def waiting_messages(self, queue: bytes) -> list[Message]:
         """See storage.outbox.OutboxReads."""

@@ -286,9 +286,7 @@ async def state(database: Database) -> tuple[Any, list[Message], Any, Any, Any, 
     """Everything that can be read."""
     outbox = database.store.outbox
     queues = await outbox.backlog()
-    counts = [
-        (one, await outbox.waiting(one.queue), await outbox.receivers(one.queue)) for one in queues
-    ]
+    counts = [(one, await outbox.waiting(one.queue)) for one in queues]
     counts += [await outbox.waiting_messages(one.queue) for one in queues]
     shown = await database.messages()
     dead = [await dead_letters(database, one.queue) for one in queues]
