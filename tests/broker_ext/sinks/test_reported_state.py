@@ -2,7 +2,8 @@
 
 from broker_ext.admin.health import Health
 from broker_ext.admin.outbox import outbox_backlog
-from broker_ext.sinks.failing import AWAITS_RETRY, REJECTIONS_MIN
+from broker_ext.outbox.rejections import REJECTIONS_MIN
+from broker_ext.sinks.failing import AWAITS_RETRY
 from broker_ext.sinks.sink import Sink
 from tests.broker_ext.sinks.receiver import Answer, answering
 from tests.broker_ext.sinks.steps import done, publish, run_for, sink
@@ -63,11 +64,17 @@ async def test_rejections_in_a_row_are_reported_until_a_message_is_accepted(tmp_
         await publish(broker, b"bad")
         await run_for(broker, 600, step_s=600)
         assert await trouble(broker) == "every message is rejected (HTTP 400)"
+        await broker.restart()
+        await run_for(broker, 0)
+        assert await trouble(broker) == "every message is rejected (HTTP 400)"
         _, health = await Health(broker.core, tmp_path, lambda: True).ready()
         assert [one["state"] for one in health["checks"] if one["name"] == "sinks"] == ["warning"]
         receiver.default = Answer()
         await publish(broker, b"good")
         await done(broker, 1)
+        assert await trouble(broker) == ""
+        await broker.restart()
+        await run_for(broker, 0)
         assert await trouble(broker) == ""
 
 
