@@ -66,6 +66,8 @@ class ProblemKind(StrEnum):
     """Messages from the client are not retained, because the retained messages are at a limit."""
     SUBSCRIPTIONS_FULL = "subscriptions_full"
     """A subscription was refused, because the client has too many."""
+    INVALID_FILTER = "invalid_filter"
+    """A subscription was refused, because its filter is invalid or needs a disabled feature."""
     QOS0_BACKLOG = "qos0_backlog"
     """QoS 1 or 2 messages for the client wait behind stored QoS 0 messages on a slow link."""
     ACL_DROPS = "acl_drops"
@@ -169,6 +171,13 @@ class IgnoredName(NamedTuple):
 
     name: bytes
     has_certified_id: bool
+
+
+class InvalidFilter(NamedTuple):
+    """A topic filter that the broker cannot use, and what is wrong with it."""
+
+    filter: bytes
+    why: str
 
 
 class Denial(NamedTuple):

@@ -10,6 +10,7 @@ from broker_ext.metrics.problem_kinds import (
     Denial,
     FirstMessage,
     IgnoredName,
+    InvalidFilter,
     ProblemKind,
     Unacknowledged,
 )
@@ -155,6 +156,13 @@ def subscriptions_full_text(refusals: Recurrence[bytes]) -> str:
         f"The subscription to {quoted(refusals.last)} was refused, because the client is at "
         "max_subscriptions, or at a fixed limit that the log names. A persistent session keeps its "
         "old subscriptions: let the client unsubscribe or use a wildcard, or raise the option."
+    )
+
+
+def invalid_filter_text(refusals: Recurrence[InvalidFilter]) -> str:
+    return (
+        f"The subscription to {quoted(refusals.last.filter)} was refused: {refusals.last.why}. "
+        "Many clients ignore that refusal, and then receive nothing."
     )
 
 
