@@ -49,7 +49,7 @@ Collecting more often is no remedy: a full collection takes 0.3 s with 5,000 dev
 young collections would promote cycles to a generation that is hardly ever collected.
 """
 
-EXECUTOR_THREADS: Final = min(32, (os.cpu_count() or 1) + 4)
+EXECUTOR_THREADS: Final = min(32, (os.process_cpu_count() or 1) + 4)
 """The size of asyncio's own default executor."""
 HEAP_OPTIONS: Final = {
     "MALLOC_ARENA_MAX": (-8, 1),

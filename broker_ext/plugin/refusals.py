@@ -5,9 +5,7 @@ one sentence that ends with its cure. A mistake that only locks clients out is a
 ``config.review`` has already refused the options that are empty.
 """
 
-import inspect
 import ssl
-from annotationlib import Format
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -33,6 +31,7 @@ from broker_ext.plugin.authenticators import (
 from broker_ext.plugin.http_replies import is_http_plugin
 from broker_ext.plugin.passwords import Users
 from broker_ext.plugin.protection import ListenerProtection, Protection, Unverified
+from broker_ext.system.signatures import signature_of
 
 _CHECKS: Final = {"authenticate": BaseAuthPlugin, "topic_filtering": BaseTopicPlugin}
 
@@ -408,7 +407,7 @@ def _unused_checks(plugin: object) -> Iterator[str]:
 def _takes_session(method: Any) -> bool:
     """Whether amqtt could call a method. Another one may log its plugin in at some service."""
     try:
-        inspect.signature(method, annotation_format=Format.STRING).bind_partial(session=None)
+        signature_of(method, follow_wrapped=True).bind_partial(session=None)
     except TypeError, ValueError:
         return False
     return True
