@@ -21,6 +21,7 @@ WARNINGS = {
     PLAIN: "flow lost messages: UNSUBSCRIBE dropped N queued message(s) of 'power/#'.",
     GROUP: "$share/g/power/#: the end of the group may have dropped its backlog.",
 }
+OF_SEVERAL = WARNINGS[PLAIN].replace(" of ", ", beginning with one of ")
 
 each_kind = pytest.mark.parametrize("name", [PLAIN, GROUP])
 
@@ -28,7 +29,7 @@ each_kind = pytest.mark.parametrize("name", [PLAIN, GROUP])
 async def warnings(broker):
     await broker.settled()
     texts = [sentence(event) for event in broker.core.events.after(kind="skipped")]
-    return [re.sub(r"\d+", "N", one).replace(" and other filters", "") for one in texts]
+    return [re.sub(r"\d+", "N", one) for one in texts]
 
 
 def logged(caplog):
@@ -73,6 +74,27 @@ async def test_a_backlog_from_before_a_restart_is_logged_without_a_scan(broker, 
     await flow.unsubscribe(name)
     assert await warnings(broker) == [WARNINGS[name]]
     assert broker.core.committer.reads - reads <= 1
+
+
+async def test_the_warning_names_the_filter_with_the_backlog_after_a_restart(broker):
+    await broker.offline_session(b"flow", b"idle", PLAIN, b"quiet")
+    await publish(broker, 1500)
+    await broker.restart()
+    flow = await broker.connect(b"flow", **ONE_AT_A_TIME)
+    await flow.publishes(1, ack=False)
+    await flow.unsubscribe(b"idle", PLAIN, b"quiet")
+    assert await warnings(broker) == [OF_SEVERAL]
+
+
+@pytest.mark.parametrize("queued", [0, 1])
+async def test_after_a_restart_only_the_end_of_a_group_with_a_backlog_is_logged(broker, queued):
+    await broker.offline_session(b"archive", b"other")
+    await broker.offline_session(b"flow", GROUP)
+    await publish(broker, queued)
+    await publish(broker, 5, b"other")
+    await broker.restart()
+    await broker.connect(b"flow", clean=True)
+    assert await warnings(broker) == [WARNINGS[GROUP]] * queued
 
 
 @pytest.mark.main_path
@@ -153,7 +175,7 @@ async def test_a_covered_filter_is_not_logged_and_one_packet_causes_one_warning(
     await flow.unsubscribe(b"power/hall")
     assert await warnings(broker) == []
     await flow.unsubscribe(PLAIN, b"power/+")
-    assert await warnings(broker) == [WARNINGS[PLAIN]]
+    assert await warnings(broker) == [OF_SEVERAL]
 
 
 async def test_neither_a_later_filter_nor_qos_0_keeps_a_backlog(broker):
