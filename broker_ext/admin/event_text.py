@@ -4,6 +4,7 @@ from contextlib import suppress
 from typing import Final
 
 from broker_ext.admin import responses
+from broker_ext.admin.loss_list import reason_text
 from broker_ext.metrics.durations import duration_text
 from broker_ext.metrics.events import Event
 
@@ -32,7 +33,7 @@ TEMPLATES: Final = {
     "expired": "The session of {client} expired.",
     "forgotten": "An operator deleted the session of {client}.",
     "unchecked": "{client} resumed unchecked: {why}.",
-    "reset": "The session of {client} was reset ({code} {reason}): {why}.",
+    "reset": "The session of {client} was reset, because {cause}.",
     "skipped": "{client} lost messages: {why}.",
     "capped": "A limit deleted messages: {why}.",
     "denied": "The ACL denies {client} its {why}.",
@@ -95,6 +96,7 @@ def _subjects(event: Event) -> dict[str, str]:
     return {
         "client": event.client_id or "A client without an id",
         "origin": address + (f" as user {event.user}" if event.user else ""),
+        "cause": reason_text(str(event.about.get("reason"))),
         "owner": f"user {event.user}" if event.user else "the anonymous user",
     }
 

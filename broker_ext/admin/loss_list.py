@@ -27,6 +27,7 @@ ROUTINE_MAX: Final = 10
 _CAUSES: Final[dict[str, str]] = {
     LossReason.CLEAN_START: "a client connected with this id and a clean start",
     LossReason.ENDED_WITH_CONNECTION: "the session ended with its connection",
+    LossReason.NO_CONNACK: "the connection ended before its CONNACK",
     LossReason.DELETED: "an operator deleted the backlog",
     LossReason.UNSUBSCRIBED: "the subscription was removed",
     LossReason.LAST_MEMBER_LEFT: "the last member left the group",
@@ -42,12 +43,40 @@ _CAUSES: Final[dict[str, str]] = {
     "session_ended": "a member left, and no other member could get its messages",
     "max_dead_letters": "its dead letters exceeded max_dead_letters",
     "max_dead_bytes": "its dead letters exceeded max_dead_bytes",
+    "remote-session-lost": "the remote broker has lost the bridge's session",
+    "remote-session-replaced": "the bridge's client_id changed while messages were in flight",
+    "remote-packet-ids-unknown": "the remote broker may take a new QoS 2 message for an old one",
 }
+_GAPS: Final[dict[str, str]] = {
+    "max_held_messages": "its backlog exceeded max_held_messages",
+    "max_held_bytes": "its backlog exceeded max_held_bytes",
+    "max_messages": "the history exceeded max_messages",
+    "max_bytes": "the history exceeded max_bytes",
+    "max_age": "messages were queued for longer than max_age",
+    LossReason.HISTORY_PRUNED: "a limit deleted queued messages",
+    LossReason.HISTORY_UNAVAILABLE: "queued messages were deleted",
+    LossReason.GENERATION_CHANGED: "the store was restored or replaced",
+    LossReason.POSITION_AHEAD: "the store lost its newest messages",
+    LossReason.DAMAGED: "a queued message was damaged",
+    LossReason.RECORD_MISSING: "its record was missing from the store",
+    LossReason.SHARD_GIVEN_UP: "its shard was given up",
+    LossReason.SHARD_RESTORED: "its shard was restored from a backup",
+}
+"""The reasons after which a subscriber is either reset, or continues."""
 
 
-def cause_text(kind: str, code: int, reason: str) -> str:
-    """Describe why messages were lost."""
-    return _CAUSES.get(reason) or (f"{kind}: {code} {reason}" if code else f"{kind}: {reason}")
+def reason_text(reason: str) -> str:
+    """Describe the reason of a loss in plain words. An unknown reason is quoted."""
+    if text := _CAUSES.get(reason) or _GAPS.get(reason):
+        return text
+    reporter = "the remote broker reported" if reason.startswith("remote-") else "the reason was"
+    return f"{reporter} {reason.removeprefix('remote-')!r}"
+
+
+def cause_text(kind: str, reason: str) -> str:
+    """Describe why messages were lost, and whether the subscriber was reset."""
+    is_reset = kind == LossKind.RESET and reason not in _CAUSES
+    return f"it was reset, because {reason_text(reason)}" if is_reset else reason_text(reason)
 
 
 @dataclass(slots=True)

@@ -122,7 +122,8 @@ export function Trace({ asked, offset, revisits, shards, now }) {
     const [typedOffset, given, shown] = [offsetIn(text), conditions(), trail?.message];
     const topics = [...new Set([text, text.trim()])].filter(Boolean).map((topic) => ({ topic }));
     // The broker needs the topic of a deleted message.
-    const topic = shown?.offset === typedOffset && shown.shard === given.shard ? shown.topic : its_topic?.value.trim();
+    const isShown = shown?.offset === typedOffset && shown.shard === given.shard;
+    const topic = its_topic?.value.trim() || (isShown ? shown.topic : undefined);
     trace(typedOffset ? [{ offset: typedOffset, topic }, ...topics] : topics, given);
   };
   return html`
@@ -130,7 +131,7 @@ export function Trace({ asked, offset, revisits, shards, now }) {
       <h2 id="message">Trace a message</h2>
       <form class="ask" onSubmit=${submit}>
         <input name="what" class="wide" placeholder="Topic or offset" aria-label="Topic or offset" required ref=${field} />
-        ${needsTopic && html`<input name="its_topic" class="wide" placeholder="Topic of this offset" aria-label="Topic of this offset" />`}
+        ${(needsTopic || trail?.message.is_topic_assumed) && html`<input name="its_topic" class="wide" placeholder="Topic of this offset" aria-label="Topic of this offset" />`}
         ${shards > 0 && html`
           <select name="shard" aria-label="Shard">
             <option value="">All shards</option>${Array.from({ length: shards }, (_, i) => html`<option value=${i}>Shard ${i}</option>`)}

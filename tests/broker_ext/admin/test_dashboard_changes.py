@@ -205,3 +205,35 @@ async def test_the_progress_of_resending_outlasts_its_view_and_its_list(
         await page.comes_true("document.querySelector('.queue [aria-disabled=true]')")
         turns.release()
         await page.shows("Dead letters for erp: Sent 3 of 3 again.", "section:has(#letters)")
+
+
+async def test_a_mistyped_topic_of_a_deleted_message_is_not_delivered(broker, tmp_path, chromium):
+    pump = await broker.subscriber(b"pump", b"cmd/#")
+    await (await broker.connect(clean=True)).deliver(b"cmd/pump", b"open")
+    await pump.payloads(1)
+    await pump.disconnect()
+    broker.clock.advance(ms=60_000)
+    await run_retention(broker.core)
+    async with visited(broker, tmp_path, chromium, "/#messages") as (page, _):
+        await page.type("what", "1")
+        await page.type("its_topic", "cmd/pmup")
+        await page.shows("The topic cannot be checked", TRACE)
+        await page.shows("pump\tdelivered or given up", TRACE)
+        await page.type("its_topic", "cmd/pump")
+        await page.shows("pump\tdelivered\t", TRACE)
+        assert "cannot be checked" not in await page.text(TRACE)
+
+
+async def test_a_reset_and_a_huge_number_are_explained_in_plain_words(tmp_path, chromium):
+    async with running(max_held_messages=2) as broker:
+        await broker.offline_session(b"pump", b"a")
+        await (await broker.connect(clean=True)).deliver(b"a", b"1", b"2", b"3")
+        await run_retention(broker.core)
+        async with visited(broker, tmp_path, chromium, "/#losses") as (page, _):
+            await page.shows("it was reset, because its backlog exceeded max_held_messages")
+            await page.click("Events")
+            await page.shows("The session of pump was reset, because ")
+            await page.click("Messages")
+            await page.type("what", "9" * 25)
+            await page.shows("the history has no message of '999", TRACE)
+            assert "As an offset" not in await page.text(TRACE)

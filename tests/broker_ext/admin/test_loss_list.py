@@ -5,7 +5,7 @@ import logging
 
 import pytest
 
-from broker_ext.admin.loss_list import RECENT_MAX, ROUTINE_MAX, LossCandidate, listed
+from broker_ext.admin.loss_list import RECENT_MAX, ROUTINE_MAX, LossCandidate, cause_text, listed
 from broker_ext.admin.losses import losses
 from broker_ext.admin.outbox import outbox_reissue
 from broker_ext.history.loss_totals import IDLE_MS, OTHERS, PERIOD_MS, LossTotals
@@ -13,7 +13,7 @@ from broker_ext.metrics.problem_tables import RECENT_MS
 from broker_ext.metrics.problems import ClientProblems
 from broker_ext.retention.urgent_sessions import DAY_MS
 from broker_ext.wire import Properties, Property, Puback, Reason, Unsubscribe
-from storage.api import LOSSES_MAX, LossKind, LostBacklog
+from storage.api import LOSSES_MAX, LossKind, LossReason, LostBacklog
 from storage.api.outbox import SESSIONS
 from tests.broker_ext.admin.control_socket import command, controlled
 from tests.broker_ext.admin.dashboard import opened
@@ -273,3 +273,12 @@ def test_more_stuck_subscribers_than_the_table_holds_log_no_line_for_each_drop(c
     assert len(caplog.messages) == 10
     problems.queue_full(b"later", 2 + RECENT_MS)
     assert "later" in caplog.messages[-1]
+
+
+@pytest.mark.parametrize(
+    "reason",
+    [*LossReason, "max_age", "max_bytes", "max_held_bytes"],
+    ids=str,
+)
+def test_each_reason_has_plain_words(reason):
+    assert "the reason was" not in cause_text(LossKind.RESET, reason)

@@ -103,7 +103,7 @@ async def test_a_reset_is_traced_and_outlives_a_crash(backend):
         (fate,) = (await traced(broker, "p/1"))["subscribers"]
         assert (fate["outcome"], fate["why"]) == (
             "lost",
-            "reset at position 0: 410 max_held_messages",
+            "at position 0, it was reset, because its backlog exceeded max_held_messages",
         )
 
         client = await broker.subscriber(b"pump", b"p/#", version=5)

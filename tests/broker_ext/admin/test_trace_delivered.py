@@ -10,6 +10,7 @@ from broker_ext.access.acl import read_acl
 from broker_ext.events.outcomes import DROPS_MAX
 from broker_ext.wire import Properties, Puback, Publish, Reason
 from broker_ext.wire.properties import Property
+from tests.broker_ext.admin.control_socket import command, controlled
 from tests.broker_ext.admin.steps import outcomes, traced
 from tests.support.retention import run_retention
 
@@ -98,3 +99,33 @@ async def test_an_acl_drop_affects_only_the_trace_of_the_denied_client(durable_b
     told = await traced(broker, "a/1")
     assert outcomes(told) == {"ok": "delivered", "barred": "delivered or given up"}
     assert "cannot name them all: forbidden" in told["subscribers"][-1]["why"]
+
+
+@pytest.mark.parametrize(
+    ("topic", "offset", "outcome", "is_assumed"),
+    [
+        ("cmd/pump", 2, "delivered", False),
+        ("cmd/pump", 1, "delivered", True),
+        ("cmd/pmup", 2, "delivered or given up", True),
+        ("cmd/pump", 3, "delivered or given up", True),
+    ],
+)
+@pytest.mark.unix_socket
+async def test_the_topic_of_a_deleted_message_is_not_taken_on_trust(
+    durable_broker, tmp_path, topic, offset, outcome, is_assumed
+):
+    broker = durable_broker
+    client = await broker.subscriber(b"dev", b"cmd/#")
+    publisher = await broker.connect(b"p", clean=True)
+    await publisher.deliver(b"cmd/pump", b"1", b"2")
+    await publisher.deliver(b"cmd/valve", b"3")
+    await client.publishes(3)
+    await client.disconnect()
+    broker.clock.advance(ms=60_000)
+    await run_retention(broker.core)
+    told = await traced(broker, topic, offset=offset)
+    assert outcomes(told) == {"dev": outcome}
+    assert told["message"].get("is_topic_assumed", False) == is_assumed
+    async with controlled(broker, tmp_path):
+        printed = (await command(tmp_path, "trace", topic, str(offset))).output
+    assert ("topic cannot be checked" in printed) == is_assumed
