@@ -19,6 +19,9 @@ async def bridges(broker: Broker) -> list[responses.BridgeRow]:
 
 async def bridge_queues(broker: Broker) -> list[responses.QueueRow]:
     """Return the outbound backlog of each bridge, in the row format of outbox queues."""
+    rejects_since_ms = {
+        one.options.name: one.parts.rejections.since_ms for one in broker.bridges.bridges
+    }
     return [
         {
             "queue": row["name"],
@@ -26,7 +29,9 @@ async def bridge_queues(broker: Broker) -> list[responses.QueueRow]:
             "destination": row["address"],
             "backlog": row["backlog"],
             "trouble": row["trouble"],
-            "trouble_since_ms": row["since_ms"] if row["trouble"] else 0,
+            "trouble_since_ms": (
+                max(row["since_ms"], rejects_since_ms[row["name"]]) if row["trouble"] else 0
+            ),
             "waiting": max(row["backlog"] - row["in_flight"], 0),
             "claimed": row["in_flight"],
             "done": row["sent"],

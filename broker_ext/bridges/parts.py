@@ -11,6 +11,7 @@ from broker_ext.bridges.stored_state import StoredBridgeState
 from broker_ext.bridges.topics import TopicMap
 from broker_ext.config.bridges import BridgeOptions
 from broker_ext.metrics.bridges import BridgeMetrics
+from broker_ext.outbox.rejections import Rejections
 from broker_ext.routing.router import Router
 
 
@@ -30,6 +31,7 @@ class BridgeParts(NamedTuple):
     stale_ids: StaleIds
     refused: set[int]
     downloads: Downloads
+    rejections: Rejections
 
 
 def parts_of(router: Router, options: BridgeOptions) -> BridgeParts:
@@ -38,6 +40,7 @@ def parts_of(router: Router, options: BridgeOptions) -> BridgeParts:
     local_values = OutboundRetained(router, options, topics, stored_state)
     remote_values = InboundRetained(router, topics, stored_state, local_values)
     downloads = Downloads(options.max_delivery_attempts)
+    sent_topics = [(one.local_filter, one.remote_prefix) for one in options.outbound]
     return BridgeParts(
         topics,
         BridgeMetrics(),
@@ -48,4 +51,5 @@ def parts_of(router: Router, options: BridgeOptions) -> BridgeParts:
         StaleIds(),
         set(),
         downloads,
+        Rejections(router.committer, options.session_id, [*options.addresses, *sent_topics]),
     )

@@ -14,8 +14,6 @@ class BridgeMetrics:
     connects: connections that the remote broker has accepted.
     sessions_lost: resumes at which the remote broker had lost the session, or reported 409 or 410.
     ack_timeouts: connections that ended because a message was not acknowledged in time.
-    rejections_in_a_row: messages that the remote broker has rejected since it last accepted a
-        message.
     """
 
     sent: int = 0
@@ -25,4 +23,3 @@ class BridgeMetrics:
     connects: int = 0
     sessions_lost: int = 0
     ack_timeouts: int = 0
-    rejections_in_a_row: int = 0

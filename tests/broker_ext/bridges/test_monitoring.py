@@ -8,17 +8,27 @@ import re
 
 import pytest
 
-from broker_ext.admin.bridges import bridges
+from broker_ext.admin.bridges import bridge_queues, bridges
 from broker_ext.admin.health import Health
 from broker_ext.admin.losses import losses
 from broker_ext.admin.metrics import exposition
 from broker_ext.admin.overview import events
 from broker_ext.admin.trace import trace
+from broker_ext.outbox.rejections import REJECTIONS_MIN
 from broker_ext.wire import Connack, Puback, Publish, Reason
 from tests.broker_ext.access.deployment import deployed
 from tests.broker_ext.admin.conftest import chromium
 from tests.broker_ext.admin.dashboard import opened
-from tests.broker_ext.bridges.steps import bridge, connected, gateway, options, publish
+from tests.broker_ext.bridges.steps import (
+    IN,
+    OUT,
+    bridge,
+    bridged,
+    connected,
+    gateway,
+    options,
+    publish,
+)
 from tests.support.processes import run
 from tests.support.waiting import until
 
@@ -54,6 +64,55 @@ async def test_backlog_state_and_cause_are_in_the_api_the_metrics_and_the_health
         assert b'amqtt_durable_bridge_up{bridge="up"} 1.0' in text
         assert b'amqtt_durable_bridge_backlog_messages{bridge="up"} 0.0' in text
         assert b'amqtt_durable_bridge_sent_total{bridge="up"} 2.0' in text
+
+
+async def reject(edge, end, count):
+    dead = bridge(edge).metrics.dead
+    await publish(edge, b"out/a", *[b"denied"] * count, qos=1)
+    for _ in range(count):
+        end.send(Puback((await end.next(Publish)).packet_id, Reason.NOT_AUTHORIZED))
+    await until(lambda: bridge(edge).metrics.dead == dead + count)
+
+
+async def test_a_hub_that_rejects_every_message_is_reported_until_it_accepts_one(
+    remote, disk, tmp_path
+):
+    async with gateway(remote, backend=disk) as edge:
+        end = await remote.accept()
+        await reject(edge, end, REJECTIONS_MIN - 1)
+        assert bridge(edge).trouble == ""
+        edge.clock.advance(ms=5000)
+        await reject(edge, end, 1)
+        for _ in range(2):
+            (row,) = await bridge_queues(edge.core)
+            assert row["trouble"] == "every message is rejected (not authorized)"
+            assert row["trouble_since_ms"] == edge.clock.now_ms()
+            assert b'bridge_up{bridge="up"} 0.0' in (await exposition(edge.core, "", {}))[0]
+            _, health = await Health(edge.core, tmp_path, lambda: True).ready()
+            assert "cannot deliver: up" in [one["reason"] for one in health["checks"]]
+            await edge.restart()
+            end = await remote.accept(present=True)
+            await connected(edge)
+        await publish(edge, b"out/a", b"allowed")
+        await end.publishes(1)
+        await until(lambda: bridge(edge).trouble == "")
+        await edge.restart()
+        await remote.accept(present=True)
+        await connected(edge)
+        assert bridge(edge).trouble == ""
+
+
+@pytest.mark.parametrize("edit", ["pattern", "removal"])
+async def test_an_edit_ends_the_report_of_rejections(remote, disk, edit):
+    """No message may follow whose delivery would end the report."""
+    async with gateway(remote, backend=disk) as edge:
+        await reject(edge, await remote.accept(), REJECTIONS_MIN)
+        if edit == "removal":
+            await edge.restart(bridges=())
+        await edge.restart(bridges=bridged(remote.port, IN if edit == "pattern" else OUT))
+        await remote.accept(present=True)
+        await until(lambda: bridge(edge).link)
+        assert bridge(edge).trouble == ""
 
 
 async def test_a_lost_session_is_among_the_losses_and_the_events(remote):

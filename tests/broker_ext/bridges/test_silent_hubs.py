@@ -52,12 +52,13 @@ async def plain_amqtt():
 
 
 @pytest.mark.campaign
-async def test_a_bridge_reaches_plain_amqtt(caplog):
+@pytest.mark.parametrize("more", [{}, {"username": "site", "state_topic": "online"}])
+async def test_a_bridge_reaches_plain_amqtt(caplog, more):
     caplog.set_level(logging.CRITICAL, "amqtt")
     caplog.set_level(logging.WARNING, "amqtt_durable")
     async with (
         plain_amqtt() as (hub, amqtt),
-        gateway(hub, *patterns("up/#"), connect_timeout=1, client_id="site") as edge,
+        gateway(hub, *patterns("up/#"), connect_timeout=1, client_id="site", **more) as edge,
     ):
         await publish(edge, b"up/heat", b"21", retain=True)
         await until(lambda: "up/heat" in amqtt.retained_messages)
