@@ -12,6 +12,8 @@ from broker_ext.metrics.problem_kinds import ProblemKind
 from broker_ext.sinks.renaming import IDENTITIES
 from storage.api import SINK_PREFIX, DropState
 from tests.broker_ext.interrupted_start import crash_at_commit
+from tests.broker_ext.shards.in_process import sharded
+from tests.broker_ext.shards.short_timers import _quick_timers  # noqa: F401
 from tests.broker_ext.sinks.receiver import Answer, Receiver
 from tests.broker_ext.sinks.steps import backlog, dead_letters, done, drained, publish, record
 from tests.broker_ext.sinks.webhooks import bodies
@@ -262,3 +264,17 @@ async def test_an_expired_message_is_no_loss_after_a_rename(endpoint, backend):
         assert bodies(endpoint) == [b"1", b"2", b"3", b"last"]
         assert await broker.store.losses() == []
         assert broker.core.sinks.sinks[0].metrics.gaps == 0
+
+
+async def test_a_renamed_webhook_keeps_the_backlog_of_all_shards(endpoint, tmp_path):
+    async with sharded(tmp_path, sinks=(hook(endpoint, "erp"),)) as shards:
+        device, first = await shards.connect(1), shards[0]
+        await device.deliver(b"t/1", b"1", b"2", b"3")
+        options = first.core.settings.shards
+        await first.stop()
+        await device.deliver(b"t/1", b"in the shared log")
+        await endpoint.start()
+        await first.start(shards=options, sinks=(hook(endpoint, "crm"),))
+        await endpoint.count(4)
+        assert bodies(endpoint) == [b"1", b"2", b"3", b"in the shared log"]
+        assert await parked(first) == {}
