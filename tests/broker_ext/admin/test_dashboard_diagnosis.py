@@ -134,7 +134,6 @@ async def test_an_outage_or_an_absent_fleet_comes_before_old_dead_letters(
     device = await broker.connect(b"device")
     await device.deliver(b"s/1", *[b"bad"] * 20)
     await programs.idle(broker)
-    await programs.look(broker)  # the last look of `idle` can precede the last dead letter
     async with opened(broker, tmp_path, chromium) as (page, _):
         await asyncio.to_thread(page.shows, "has rejected many messages", ".verdict")
         await device.disconnect()
