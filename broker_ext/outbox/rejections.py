@@ -28,7 +28,7 @@ _REPORTS: Final = StateKind[_Report](b"\0rejections/", _Report)
 """The reports, by the client id of the sink or bridge."""
 
 
-class Rejections:
+class RejectionStreak:
     """The rejections of one sink or bridge. Call ``load`` first.
 
     route: the addresses and filters, without any secret.
