@@ -12,8 +12,8 @@ from storage.api import INCARNATION_BYTES, Consumer, Snapshot, Store
 from storage.api.reports import BRIDGE, DROPPED_INCARNATION, PARKED_IN, PARKED_OUT
 from storage.engine.owed import at_cursor
 
-EXAMINED_MAX: Final = 5000
-"""Telling the filters' messages apart examines each message, once for each filter."""
+EXAMINED_MAX: Final = 50_000
+"""Limits messages times filters: telling the filters apart examines each message for each."""
 _DIRECTIONS: Final[dict[bytes, Literal["outbound", "inbound"]]] = {
     PARKED_OUT: "outbound",
     PARKED_IN: "inbound",
@@ -45,7 +45,7 @@ async def parked_filters(store: Store, parked: Snapshot, messages: int, now_ms: 
     positions = at_cursor(parked.subscriptions, record.cursor)
     names = [one.filter for one in positions if end is None or one.from_offset < end.last_offset(0)]
     size = messages if end is None else end.last_offset(0) - record.cursor
-    if len(names) > 1 and size <= EXAMINED_MAX:
+    if len(names) > 1 and size * len(names) <= EXAMINED_MAX:
         count = partial(store.backlog, record.client_id, now_ms)
         every = {one.filter for one in positions}
         # The total comes last, so that a message that is parked meanwhile hides no filter.

@@ -11,7 +11,9 @@ from broker_ext.retention.parked_deletion import delete_parked
 from broker_ext.retention.parked_search import ParkedBacklog, ParkedSearch
 from broker_ext.routing.router import Router
 from storage.api import Cause, LossKind, LossReason, LostBacklog
+from storage.api.errors import StoreError
 from storage.api.outbox import FOREVER_MS
+from storage.system.tasks import Tasks
 
 PARKED_LOOK_S: Final = 10.0
 """The interval of ``ParkedBacklogs.look``."""
@@ -35,11 +37,14 @@ class ParkedBacklogs:
         self.search = ParkedSearch(self._committer)
         self.current: list[ParkedBacklog] = []
 
-    async def look_briefly(self) -> None:
-        """Look, but leave a slow count to the next ``look``. Raises StoreError."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(FIRST_LOOK_S):
+    async def look_briefly(self, tasks: Tasks) -> None:
+        """Look, but let a slow count finish in the background."""
+
+        async def look() -> None:
+            with suppress(StoreError):  # the next ``look`` tries again
                 await self.look()
+
+        await asyncio.wait([tasks.spawn(look())], timeout=FIRST_LOOK_S)
 
     async def look(self) -> None:
         """Find the backlogs, and update their problems. Raises StoreError."""

@@ -561,17 +561,22 @@ async def test_a_parked_backlog_is_counted_only_when_it_may_have_changed(remote,
 
 
 async def test_a_start_does_not_wait_for_a_slow_count(remote, disk, monkeypatch):
-    async def never_ends(*_):
-        await asyncio.Event().wait()
+    async def slow_count(search, snapshot):
+        await has_started.wait()
+        return await count(search, snapshot)
 
+    has_started, count = asyncio.Event(), ParkedSearch._count
+    monkeypatch.setattr("broker_ext.broker.PARKED_LOOK_S", 3600.0)
     async with gateway(remote, *patterns("meter/#"), backend=disk) as edge:
         await publish(edge, b"meter/1", b"parked")
+        edge.timers = True
         with monkeypatch.context() as slow:
             slow.setattr("broker_ext.retention.parked_backlogs.FIRST_LOOK_S", 0.01)
-            slow.setattr(ParkedSearch, "_count", never_ends)
+            slow.setattr(ParkedSearch, "_count", slow_count)
             await edge.restart(bridges=bridged(remote.port, *patterns("metre/#")))
-        await edge.core.parked.look()
-        assert listed(edge) == [["meter/#"]]
+        assert not listed(edge)
+        has_started.set()
+        await until(lambda: listed(edge) == [["meter/#"]])
 
 
 async def test_the_cure_names_only_patterns_with_messages_and_ends_with_their_return(
