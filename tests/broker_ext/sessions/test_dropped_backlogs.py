@@ -21,7 +21,7 @@ WARNINGS = {
     PLAIN: "flow lost messages: UNSUBSCRIBE dropped N queued message(s) of 'power/#'.",
     GROUP: "$share/g/power/#: the end of the group may have dropped its backlog.",
 }
-OF_SEVERAL = WARNINGS[PLAIN].replace(" of ", ", beginning with one of ")
+OF_SEVERAL = WARNINGS[PLAIN].replace(" of ", ", including some of ")
 
 each_kind = pytest.mark.parametrize("name", [PLAIN, GROUP])
 
