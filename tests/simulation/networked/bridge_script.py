@@ -250,6 +250,8 @@ class BridgeScript:
         self.add("operator", "cut", at=self.chance.choice(["PUBREL", "PUBREC"]), down_s=1)
         self.send_up()
         self.add("operator", "rename", 0.3)
+        if self.chance.random() < 0.3:
+            self.add("operator", "rename", 0.3, undoes=True)
         self.add("operator", "settle", 1)
         self.send_up()
 
