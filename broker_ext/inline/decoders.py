@@ -90,7 +90,20 @@ def _msgspec_decoder(kind: Any, parts: list[Any]) -> PayloadDecoder:
             f"{unknown.__qualname__} is no dataclass, TypedDict, Struct or model. For a format "
             "other than JSON, pass a function that takes the bytes"
         )
-    return msgspec.json.Decoder(kind, strict=False).decode
+    decode_json = msgspec.json.Decoder(kind, strict=False).decode
+
+    def decode(payload: bytes) -> object:
+        try:
+            return decode_json(payload)
+        except msgspec.ValidationError as error:
+            if isinstance(error.__cause__, TypeError):  # a bug in the class's __post_init__
+                raise error.__cause__ from None
+            raise
+        except msgspec.DecodeError as error:  # for n/a, msgspec says that the data was truncated
+            text = str(error).removeprefix("JSON is malformed: ")
+            raise ValueError(f"the payload is not JSON: {text}") from None
+
+    return decode
 
 
 def _pydantic_decoder(kind: Any, parts: list[Any], *, is_text: bool) -> PayloadDecoder:

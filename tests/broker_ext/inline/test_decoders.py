@@ -121,7 +121,8 @@ def test_a_payload_that_fits(kind, payload, data):
     [
         (Reading, b"{}", "celsius"),
         (Reading, b'{"celsius": "warm"}', "celsius"),
-        (Reading, b"\xff\xfe", "malformed"),
+        (Reading, b"\xff\xfe", "not JSON"),
+        (float, b"n/a", "not JSON"),
         (Bounded, b'{"celsius": 91}', "celsius"),
         (Bounded, b'{"celsius": "nan"}', "celsius"),
         (float, b"nan", "."),
@@ -205,3 +206,14 @@ def test_what_pydantic_cannot_decode_is_refused(pydantic):
     for kind, cause in (Incomplete, "Decimal"), (Model | limited, "Meta"), (Model | Unknown, "Unk"):
         with pytest.raises(TypeError, match=cause):
             decoder_of(kind)
+
+
+@pytest.mark.parametrize("raised", [TypeError, ValueError])
+def test_only_a_value_error_of_post_init_means_a_bad_payload(raised):
+    @dataclass
+    class Checked:
+        def __post_init__(self):
+            raise raised
+
+    with pytest.raises(raised):
+        decoder_of(Checked)(b"{}")
