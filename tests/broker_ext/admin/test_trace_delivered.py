@@ -129,3 +129,17 @@ async def test_the_topic_of_a_deleted_message_is_not_taken_on_trust(
     async with controlled(broker, tmp_path):
         printed = (await command(tmp_path, "trace", topic, str(offset))).output
     assert ("topic cannot be checked" in printed) == is_assumed
+
+
+async def test_a_deleted_message_of_another_topic_is_not_called_lost(durable_broker):
+    broker = durable_broker
+    await (await broker.subscriber(b"offline", b"a")).disconnect()
+    client = await broker.subscriber(b"dev", b"b")
+    await (await broker.connect(b"p", clean=True)).deliver(b"b", b"1")
+    await client.publishes(1)
+    await client.disconnect()
+    broker.clock.advance(ms=60_000)
+    await run_retention(broker.core)
+    told = await traced(broker, "a", offset=1)
+    assert told["message"]["is_topic_assumed"]
+    assert outcomes(told) == {"offline": "delivered or given up"}
