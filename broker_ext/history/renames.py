@@ -8,9 +8,13 @@ The former name may still be configured, as after a swap. Its record then first 
 name*, where it counts as removed, and so stays parked unless a new name takes it over. But a name
 that has kept its patterns may only have had its address corrected, so such a name takes part in a
 rename only with a name that has the same patterns.
+
+What a destination left at an earlier start also moves to a spare name, if another account gets its
+name. Nobody configures a spare name by accident, so any account may take over under that name.
 """
 
 import hashlib
+import logging
 import os
 from collections.abc import Callable, Container, Mapping
 from itertools import chain, count, product
@@ -111,6 +115,25 @@ def spare_name(name: str, used: Container[str]) -> str:
     stem = name[:80] + SPARE
     choices = chain([stem], (f"{stem}-{number}" for number in count(2)))
     return next(one for one in choices if one not in used)
+
+
+def is_spare(name: str) -> bool:
+    """Return whether a name is a spare name, under which any account may take over a backlog."""
+    return SPARE in name
+
+
+def log_takeover(log: logging.Logger, kind: str, old: str, new: str) -> None:
+    """Log a rename as a warning, which a program shows without any setup of logging."""
+    log.warning("%s %r takes over the backlog of %r", kind, new, old)
+
+
+def log_displacement(log: logging.Logger, kind: str, name: str, spare: str) -> None:
+    """Log that a backlog stays parked under a spare name."""
+    log.warning(
+        "%s %r may not have the address and account of the removed %s of that name, whose "
+        "backlog and dead letters are now kept as %r; to deliver them, give a %s that name",
+        *(kind, name, kind, spare, kind),
+    )
 
 
 async def record_moves(router: Router, old_id: bytes, new_id: bytes) -> list[Op]:

@@ -16,6 +16,7 @@ from broker_ext.config.bridges import BRIDGE_PREFIX
 from broker_ext.history.followers import records_of
 from broker_ext.history.parked import parked_filters, parked_name
 from broker_ext.history.reader import Reader
+from broker_ext.history.renames import SPARE, is_spare
 from broker_ext.metrics.events import text_of
 from broker_ext.system.commands import command
 from storage.api import SINK_PREFIX, Snapshot
@@ -67,6 +68,11 @@ class ParkedBacklog(NamedTuple):
                 f"If a new {self.kind} for the same receiver has replaced it, change only that "
                 f"{self.kind}'s name, which repeats what the new name has delivered meanwhile."
             )
+            if not is_spare(self.name):
+                cure += (
+                    " With another address or account, the messages move to the name "
+                    f"{self.name + SPARE!r}, under which any account gets them."
+                )
         elif not self.is_configured:
             cure = (
                 "The bridge is no longer configured. To deliver them, configure it under the name "

@@ -137,14 +137,40 @@ async def test_the_next_start_completes_an_interrupted_swap(uplink, disk):
         assert nth > 8
 
 
-async def test_giving_the_former_name_to_its_replacement_ends_the_warning(broker, uplink, disk):
+@pytest.mark.parametrize(
+    ("steps", "backlogs"),
+    [
+        pytest.param(["by2", "ay2"], {"a.former": 1, "a": 2}, id="by a rename"),
+        pytest.param(["by2", "ay1 by2"], {"a.former": 1, "b": 2}, id="by a new bridge"),
+        pytest.param(["by2", "az2"], {"a.former": 1, "b": 2}, id="with a new account"),
+        pytest.param(["by2", "ax1 by2"], {"a": 1, "b": 2}, id="by its own account"),
+    ],
+)
+async def test_the_name_of_a_parked_backlog_is_taken_at_a_later_start(uplink, steps, backlogs):
+    async with running(bridges=several(uplink.port, "ax1 by2")) as edge:
+        for level in (1, 2):
+            await publish(edge, b"%d/t" % level, *[b"x"] * level)
+        for step in [*steps, steps[-1]]:
+            await edge.restart(bridges=several(uplink.port, step))
+        names = ["a", "a.former", "b"]
+        assert await queued(edge, *names) == [backlogs.get(name, 0) for name in names]
+
+
+@pytest.mark.parametrize("user", ["x", "y"])
+async def test_giving_the_former_name_to_its_replacement_ends_the_warning(
+    broker, uplink, disk, user
+):
     async with running(disk, bridges=several(uplink.port, "ax1")) as edge:
         await publish(edge, b"1/t", b"1")
-        await edge.restart(bridges=several(uplink.port, "by12"))
+        await edge.restart(bridges=())
+        await edge.restart(bridges=several(uplink.port, f"b{user}12"))
         await publish(edge, b"2/t", b"2")
         await publish(edge, b"1/t", b"3")
         assert await parked(edge) == {"a": 2}
-        await edge.restart(bridges=several(uplink.port, "ay12"))
+        await edge.restart(bridges=several(uplink.port, f"a{user}12"))
+        if user == "y":
+            assert await parked(edge) == {"a.former": 2}
+            await edge.restart(bridges=one(uplink.port, "a.former", "1/#", "2/#", username=user))
         there = await broker.subscriber(b"b", b"#")
         await uplink.restore()
         await publish(edge, b"1/t", b"end")
