@@ -188,7 +188,10 @@ class Refusals:
             if not is_inherited:
                 yield f"{hole}: remove client_cert, and verify certificates in your own server"
         elif tls is None and not (is_inherited and stated.get("ssl") is False):
-            yield f"{hole}, because it has no TLS: give it `ssl: true`, or remove client_cert"
+            yield (
+                f"{hole}, because it has no TLS: give it `ssl: true`, or move client_cert to each "
+                "listener that needs it, including those that inherit it from 'default'"
+            )
 
     def _failing_handshakes(
         self, name: str, listener: ListenerProtection, tls: Tls
@@ -210,7 +213,7 @@ class Refusals:
             yield (
                 f"listener {name!r} has a crl_check, which refuses every certificate without a "
                 f"current CRL: name the CRLs in `crl_file` under access.listeners.{name}, or "
-                "remove crl_check"
+                "remove crl_check if you have revoked no certificate"
             )
 
     def _certificates(self, name: str, tls: Tls | None) -> Iterator[str]:

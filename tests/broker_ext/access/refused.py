@@ -406,6 +406,15 @@ CASES = {
         [{"listeners": {"default": REQUIRED, "local": TCP | {"ssl": False}}, "access": LOGIN}],
         STATED,
     ),
+    "client_cert without TLS, which a TLS listener inherits": Case(
+        f"{NO_TLS}.* move client_cert to each listener that needs it",
+        {
+            "listeners": {"default": TCP | {"client_cert": "required"}, "devices": TLS},
+            "access": LOGIN,
+        },
+        [{"listeners": {"default": TCP, "devices": REQUIRED}, "access": LOGIN}],
+        STATED,
+    ),
     "client_cert without a CA": Case(
         "`client_cert: required`, but no CA",
         default(CERTFILE, ssl=True, client_cert="required"),
