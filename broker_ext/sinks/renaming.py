@@ -18,6 +18,7 @@ from broker_ext.history.renames import (
     spare_name,
 )
 from broker_ext.routing.router import Router
+from broker_ext.sinks.newest_states import copy_moves
 from storage.api import SINK_PREFIX, StateKind
 from storage.api.errors import RecordDamaged
 from storage.api.outbox import RenameQueue
@@ -58,22 +59,24 @@ class SinkRenames:
         self._senders = senders
         self._stored: dict[str, SinkIdentity] = {}
 
-    async def follow(self) -> list[tuple[str, str]]:
+    async def follow(self, copies: set[bytes]) -> list[tuple[str, str]]:
         """Move what is stored, and return each move as (old name, new name). Raises StoreError.
 
         Each move is one commit, after which the stored identities describe the stored names. So the
         next start completes an interrupted swap.
+
+        copies: the store keys of ``newest_states.COPIES``, which each move updates.
         """
         self._stored = await IDENTITIES.read(self._committer.store) or {}
         plan = plan_renames(_profiles(self._stored), _profiles(self._configured), self._may_follow)
         spares: dict[str, str] = {}
         moves: list[tuple[str, str]] = []
         for name in plan.displaced:
-            if await self._move(name, spare := spare_name(name, await self._used_names())):
+            if await self._move(name, spare := spare_name(name, await self._used_names()), copies):
                 spares[name] = spare
                 moves.append((name, spare))
         for old, new in plan.new_names.items():
-            if await self._move(source := spares.get(old, old), new):
+            if await self._move(source := spares.get(old, old), new, copies):
                 moves.append((source, new))
                 log.info("sink %r takes over the backlog of %r", new, old)
         self.note_accounts()
@@ -105,7 +108,7 @@ class SinkRenames:
         names += (one.queue for one in await store.outbox.backlog())
         return {*self._configured, *(one.removeprefix(SINK_PREFIX).decode() for one in names)}
 
-    async def _move(self, old: str, new: str) -> bool:
+    async def _move(self, old: str, new: str, copies: set[bytes]) -> bool:
         names = old.encode(), new.encode()
         try:
             ops = await record_moves(self._router, *(SINK_PREFIX + one for one in names))
@@ -113,7 +116,8 @@ class SinkRenames:
             return False
         if not ops:
             return False
-        for op in (*ops, RenameQueue(*names)):
+        moved = await copy_moves(self._committer.store, copies, old, new)
+        for op in (*ops, *moved, RenameQueue(*names)):
             self._committer.submit(op)
         others = dict(self._stored)
         others[new] = others.pop(old)

@@ -8,11 +8,10 @@ A stored state is *held* while another message of its key is in flight. If more 
 held, the oldest is sent anyway, so that a fast topic can use all workers.
 
 A state that has failed holds nothing back, because it may fail for a day. If the endpoint accepts
-a state after a newer one, the newer one is *repeated*.
+a state after a newer one, the newer one is *repeated* (``sinks.newest_states``).
 """
 
-from collections import Counter, OrderedDict, deque
-from dataclasses import dataclass
+from collections import Counter, deque
 from typing import Final
 
 from broker_ext.events.publisher import PREFIX
@@ -21,14 +20,7 @@ from storage.api.outbox import Message
 
 BACKLOG_MAX: Final = 10
 """How many messages of a topic may wait for their turn, before the topic gives up its order."""
-NEWEST_BYTES_MAX: Final = 8 << 20
-"""The memory for the newest states of one webhook."""
-OVERHEAD_BYTES: Final = 800
-"""About the memory that a remembered state needs besides its own size."""
 _CLIENT_EVENTS: Final = frozenset({b"connected", b"disconnected", b"reset", b"expired", b"ended"})
-
-type Rank = tuple[int, int]
-"""Orders the messages of one key. A newer message has a higher rank."""
 
 
 def key_of(entry: Entry) -> bytes:
@@ -73,41 +65,3 @@ class StateOrder:
     def has_others(self, key: bytes) -> bool:
         """Return whether a key has more messages than the one in flight."""
         return self.in_flight[key] > 1 or key in self.held
-
-
-@dataclass(slots=True)
-class NewestState[T]:
-    """The newest state of a key that the endpoint has accepted.
-
-    is_replaced: the endpoint has accepted an older state since.
-    """
-
-    state: T
-    size: int
-    rank: Rank
-    is_replaced: bool = False
-
-
-class NewestStates[T]:
-    """The newest state of each key. At the limit, the key that is quiet for longest is dropped."""
-
-    def __init__(self) -> None:
-        self._states: OrderedDict[bytes, NewestState[T]] = OrderedDict()
-        self._bytes = 0
-
-    def note_accepted(self, key: bytes, rank: Rank, state: T, size: int) -> None:
-        """Note that the endpoint has accepted a state."""
-        if newest := self._states.get(key):
-            if newest.rank > rank:
-                newest.is_replaced = True
-                return
-            self._bytes -= self._states.pop(key).size
-        self._states[key] = NewestState(state, size + OVERHEAD_BYTES, rank)
-        self._bytes += size + OVERHEAD_BYTES
-        while self._bytes > NEWEST_BYTES_MAX:
-            self._bytes -= self._states.popitem(last=False)[1].size
-
-    def replaced(self, key: bytes) -> NewestState[T] | None:
-        """Return the newest state of a key, if an older state has replaced it at the endpoint."""
-        newest = self._states.get(key)
-        return newest if newest and newest.is_replaced else None

@@ -663,6 +663,14 @@ class OutboxReads(Protocol):
         """Return a queue's waiting messages by id, without bodies. Each message costs a read."""
         ...
 
+    async def undelivered(self, queue: bytes) -> list[Entry]:
+        """Return the waiting, claimed and dead messages of a queue, without payload and properties.
+
+        Each message costs two reads. A message whose state changes meanwhile may be listed twice,
+        or be missing. Damaged and erased messages are left out.
+        """
+        ...
+
     async def first_expiry_ms(self) -> int:
         """Return the earliest deadline of all waiting messages, or FOREVER_MS."""
         ...

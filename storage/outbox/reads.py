@@ -14,7 +14,7 @@ from storage.outbox.tables import body_of, read_queue, row_of, said_of
 from storage.rows.kv import U64, ReadTxn, Space
 
 SEARCH_STEP: Final = 500
-"""How many keys of an index ``find`` reads in one transaction, so that other reads get a turn."""
+"""How many keys of an index a query reads in one transaction, so that other reads get a turn."""
 FINISHED_STEPS_MAX: Final = 40
 """How many such steps ``find`` goes back in finished messages, of which there may be a million."""
 
@@ -63,6 +63,16 @@ def waiting_messages(txn: ReadTxn, queue: bytes) -> list[Message]:
     """Return the undamaged waiting messages of a queue by id, without their bodies."""
     rows = sorted(_waiting_rows(txn, queue), key=lambda row: row.id)
     return [row.message(queue, None) for row in rows]
+
+
+def _undelivered_step(
+    space: Space, start: bytes, stop: bytes | None, queue: int, txn: ReadTxn
+) -> tuple[list[Entry], bytes | None]:
+    """Read the next messages of an index. Also returns the next ``start``, or None at the end."""
+    keys = [key for key, _ in islice(txn.scan(space, start, stop), SEARCH_STEP)]
+    bodies = (_sound_body(txn, row) for row in _sound_rows(txn, keys) if row.queue == queue)
+    entries = [body._replace(payload=b"", properties=b"") for body in bodies if body]
+    return entries, keys[-1] + b"\x00" if len(keys) == SEARCH_STEP else None
 
 
 def first_expiry_ms(txn: ReadTxn) -> int:
@@ -178,7 +188,7 @@ def _last_reissue(txn: ReadTxn, row: MessageRow) -> MessageRow:
 
 
 class Reads:
-    """Implements ``OutboxReads``. Each query except ``find`` is one read transaction."""
+    """Implements ``OutboxReads``. Only ``find`` and ``undelivered`` use several transactions."""
 
     def __init__(self, read: InTransaction) -> None:
         self._read = read
@@ -191,6 +201,24 @@ class Reads:
 
     async def waiting_messages(self, queue: bytes) -> list[Message]:
         return await self._read(lambda txn: waiting_messages(txn, queue))
+
+    async def undelivered(self, queue: bytes) -> list[Entry]:
+        packed = await self._read(lambda txn: txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + queue))
+        if packed is None:
+            return []
+        number = int.from_bytes(packed, "big")
+        found: list[Entry] = []
+        start: bytes | None
+        for space, start, stop in (
+            (Space.OUTBOX_DUE, packed, U64.pack(number + 1)),
+            (Space.OUTBOX_LEASE, b"", None),
+            (Space.OUTBOX_ENDED, packed + b"\x01", packed + b"\x02"),
+        ):
+            while start is not None:
+                step = partial(_undelivered_step, space, start, stop, number)
+                entries, start = await self._read(step)  # noqa: PLW2901 - the next page
+                found += entries
+        return found
 
     async def first_expiry_ms(self) -> int:
         return await self._read(first_expiry_ms)

@@ -2,37 +2,20 @@
 
 import asyncio
 import random
-from contextlib import asynccontextmanager
 
 import pytest
 
 from broker_ext.sinks.qos0_buffer import Qos0Message
-from broker_ext.sinks.state_order import (
-    BACKLOG_MAX,
-    NEWEST_BYTES_MAX,
-    OVERHEAD_BYTES,
-    NewestStates,
-    key_of,
-)
+from broker_ext.sinks.state_order import BACKLOG_MAX, key_of
 from storage.api import RETAINED, Entry
 from tests.broker_ext.sinks.mixed_traffic import MixedSink, Traffic, rate_limit
-from tests.broker_ext.sinks.receiver import Answer, answering
+from tests.broker_ext.sinks.receiver import Answer
 from tests.broker_ext.sinks.steps import after_pauses, backlog, done, publish, sink
 from tests.broker_ext.sinks.virtual_time import VirtualLoop, in_virtual_time
-from tests.broker_ext.sinks.webhooks import bodies, hook
-from tests.support.mqtt import running
+from tests.broker_ext.sinks.webhooks import bodies, with_endpoint
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
-
-
-@asynccontextmanager
-async def webhook(*answers, backend=None, settings=None, **options):
-    async with (
-        answering(*answers) as receiver,
-        running(backend, sinks=hook(receiver, **options), **(settings or {})) as broker,
-    ):
-        yield broker, receiver
 
 
 async def passed_by_another_topic(broker, receiver):
@@ -47,7 +30,7 @@ async def passed_by_another_topic(broker, receiver):
 )
 async def test_a_state_waits_for_the_earlier_states_of_its_topic(levels, option):
     slow = Answer(stall=asyncio.Event())
-    async with webhook(slow, qos0=option) as (broker, receiver):
+    async with with_endpoint(slow, qos0=option) as (broker, receiver):
         for payload, qos in zip((b"1", b"2", b"3"), levels, strict=True):
             await publish(broker, payload, qos=qos, retain=True)
         await passed_by_another_topic(broker, receiver)
@@ -58,7 +41,7 @@ async def test_a_state_waits_for_the_earlier_states_of_its_topic(levels, option)
 
 
 async def test_messages_that_are_not_retained_share_the_workers():
-    async with webhook(*4 * [Answer(stall=asyncio.Event())]) as (broker, receiver):
+    async with with_endpoint(*4 * [Answer(stall=asyncio.Event())]) as (broker, receiver):
         stall = receiver.answers[0].stall
         await publish(broker, b"1", b"2", b"3", b"4")
         assert len(await receiver.count(4)) == 4
@@ -67,7 +50,10 @@ async def test_messages_that_are_not_retained_share_the_workers():
 
 async def test_the_events_of_a_client_arrive_in_order():
     slow, filters = Answer(stall=asyncio.Event()), ("$events/#", "alerts/#")
-    async with webhook(slow, settings={"events": True}, filters=filters) as (broker, receiver):
+    async with with_endpoint(slow, settings={"events": True}, filters=filters) as (
+        broker,
+        receiver,
+    ):
         for _ in range(2):
             await broker.connect(b"meter", clean=True)
         await broker.settled()
@@ -86,7 +72,7 @@ def test_other_events_are_no_state(kind):
 @pytest.mark.parametrize("option", [None, True])
 @pytest.mark.parametrize("qos", [0, 1])
 async def test_a_late_retry_is_followed_by_the_newest_state(qos, option):
-    async with webhook(Answer(500), qos0=option) as (broker, receiver):
+    async with with_endpoint(Answer(500), qos0=option) as (broker, receiver):
         await publish(broker, b"offline", retain=True)
         await publish(broker, b"online", qos=qos, retain=True)
         await receiver.count(2)
@@ -97,7 +83,7 @@ async def test_a_late_retry_is_followed_by_the_newest_state(qos, option):
 
 @pytest.mark.parametrize(("status", "repeats"), [(429, 2), (500, 2), (404, 2), (409, 1)])
 async def test_a_repeat_that_fails_is_retried_unless_it_is_rejected(status, repeats):
-    async with webhook(Answer(500), Answer(), Answer(), Answer(status)) as (broker, receiver):
+    async with with_endpoint(Answer(500), Answer(), Answer(), Answer(status)) as (broker, receiver):
         await publish(broker, b"offline", b"online", retain=True)
         await after_pauses(broker, lambda: sink(broker).metrics.done == 2)
         assert bodies(receiver) == [b"offline", b"online", b"offline", *repeats * [b"online"]]
@@ -107,7 +93,7 @@ async def test_a_repeat_that_fails_is_retried_unless_it_is_rejected(status, repe
 async def test_a_topic_with_a_backlog_uses_several_workers_and_ends_with_its_newest_state():
     slow = Answer(stall=asyncio.Event())
     payloads = [b"%d" % number for number in range(3 * BACKLOG_MAX)]
-    async with webhook(slow) as (broker, receiver):
+    async with with_endpoint(slow) as (broker, receiver):
         await publish(broker, *payloads, retain=True)
         await receiver.count(2 * BACKLOG_MAX)
         slow.stall.set()
@@ -120,22 +106,13 @@ async def test_a_topic_with_a_backlog_uses_several_workers_and_ends_with_its_new
 async def test_held_states_survive_a_restart(backend, crashes, monkeypatch):
     monkeypatch.setattr("broker_ext.sinks.sink.GRACE_S", 0.01)
     slow = Answer(stall=asyncio.Event())
-    async with webhook(slow, backend=backend) as (broker, receiver):
+    async with with_endpoint(slow, backend=backend) as (broker, receiver):
         await publish(broker, b"1", b"2", b"3", retain=True)
         await until(lambda: receiver.requests)
         await (broker.crash_and_restart() if crashes else broker.restart())
         slow.stall.set()
         await done(broker, 3)
         assert bodies(receiver) == [b"1", b"1", b"2", b"3"]
-
-
-def test_the_memory_for_the_newest_states_is_limited():
-    states, size = NewestStates(), NEWEST_BYTES_MAX // 3 - OVERHEAD_BYTES
-    for rank, key in enumerate([b"a", b"b", b"c", b"a", b"d"], 1):
-        states.note_accepted(key, (rank, 0), key, size)
-    for key in b"a", b"c", b"d", b"b":
-        states.note_accepted(key, (0, 0), b"old", 0)
-        assert (states.replaced(key) is None) == (key == b"b")
 
 
 class StateSink(MixedSink):

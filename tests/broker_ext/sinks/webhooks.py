@@ -5,11 +5,12 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from broker_ext.config.sinks import WebhookSettings
-from broker_ext.sinks.dispatcher import Outgoing
+from broker_ext.sinks.outgoing import Outgoing
 from broker_ext.sinks.webhook import Webhook
 from storage.api import Entry
-from tests.broker_ext.sinks.receiver import Receiver
+from tests.broker_ext.sinks.receiver import Receiver, answering
 from tests.support.clock import ManualClock
+from tests.support.mqtt import running
 
 NOW_MS = 1_700_000_000_000
 
@@ -17,6 +18,16 @@ NOW_MS = 1_700_000_000_000
 def hook(receiver: Receiver, **options: Any) -> tuple[WebhookSettings, ...]:
     settings = {"name": "alerts", "filters": ("alerts/#",), "url": receiver.url, "body": "raw"}
     return (WebhookSettings(**(settings | options)),)
+
+
+@asynccontextmanager
+async def with_endpoint(*answers, backend=None, settings=None, **options):
+    """Run a broker with a webhook, and the webhook's endpoint."""
+    async with (
+        answering(*answers) as receiver,
+        running(backend, sinks=hook(receiver, **options), **(settings or {})) as broker,
+    ):
+        yield broker, receiver
 
 
 def bodies(receiver: Receiver) -> list[bytes]:

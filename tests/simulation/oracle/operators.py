@@ -180,7 +180,7 @@ def _was_replaced(evidence, message):
 
 
 def _newest_states(evidence):
-    """If the endpoint accepts an old state last, a newer state must follow."""
+    """If the endpoint accepts an old state last, a newer state must follow, despite restarts."""
     time = evidence.time
     failures = [one.at for one in evidence.of(Answering) if one.outcome != "accepted"]
     unclear_until = max([_last_empty_post(evidence), *failures])
@@ -188,11 +188,15 @@ def _newest_states(evidence):
         last, old = states[-1]
         if last.outcome != "accepted" or old.copies > 1 or last.at <= unclear_until:
             continue
+        is_removed = not all(time.values("sinks")) and time.has_trouble(last.at, last.at + GRACE_S)
+        if is_removed or not time.by(last.at) < time.ended < inf:
+            continue
         for post, new in states:
             is_newer = post.outcome == "accepted" and old.accepted < new.sent
-            is_remembered = not time.has_trouble(post.at - GRACE_S, last.at + GRACE_S)
-            is_due = last.at + GRACE_S < time.ended < inf and evidence.lifetime_s(new)[0] == inf
-            if is_newer and is_remembered and is_due:
+            is_lost = any(post.at < one.at for one in time.restores) or (
+                not new.qos and time.crashes(post.at - GRACE_S, post.at + GRACE_S)
+            )
+            if is_newer and not is_lost and evidence.lifetime_s(new)[0] == inf:
                 text = f"the webhook ends with {old} instead of {new}"
                 yield Finding("out-of-order", text, last.at, SINK, old)
                 break

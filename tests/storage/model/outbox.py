@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from storage.api.entry import Entry
 from storage.api.errors import ClaimNotHeld, ReissueRefused
 from storage.api.outbox import (
     FAILED_ATTEMPTS_KEPT,
@@ -438,6 +439,12 @@ class OutboxModel:
         """See storage.outbox.OutboxReads."""
         waiting = (one for one in self._messages(queue) if one.state is State.WAITING)
         return sorted(one._replace(message=None, said=b"") for one in waiting)
+
+    def undelivered(self, queue: bytes) -> list[Entry]:
+        """See storage.outbox.OutboxReads."""
+        states = State.WAITING, State.CLAIMED, State.DEAD
+        bodies = (one.message for one in self._messages(queue) if one.state in states)
+        return [body._replace(payload=b"", properties=b"") for body in bodies if body]
 
     def first_expiry_ms(self) -> int:
         """See storage.outbox.OutboxReads."""

@@ -288,6 +288,7 @@ async def state(database: Database) -> tuple[Any, list[Message], Any, Any, Any, 
     queues = await outbox.backlog()
     counts = [(one, await outbox.waiting(one.queue)) for one in queues]
     counts += [await outbox.waiting_messages(one.queue) for one in queues]
+    counts += [sorted(await outbox.undelivered(one.queue)) for one in queues]
     shown = await database.messages()
     dead = [await dead_letters(database, one.queue) for one in queues]
     cursor = (await database.snapshot()).consumer.cursor
