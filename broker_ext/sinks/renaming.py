@@ -1,7 +1,8 @@
 """Gives a renamed sink its position, its outbox queue and its dead letters.
 
-``history.renames`` has the rule. To apply it, one state lists the sinks of the last run. A URL may
-be as secret as the credentials, so the state has only a salted digest of both.
+``history.renames`` has the rule. To apply it, one state lists the sinks of the last run, and the
+removed sinks that still have messages. A URL may be as secret as the credentials, so the state has
+only a salted digest of both.
 """
 
 import logging
@@ -12,6 +13,9 @@ from broker_ext.config.sinks import SinkSettings
 from broker_ext.history.followers import records_of
 from broker_ext.history.renames import (
     DestinationProfile,
+    is_spare,
+    log_displacement,
+    log_takeover,
     plan_renames,
     record_moves,
     salted,
@@ -34,11 +38,13 @@ class SinkIdentity(NamedTuple):
 
     account: the salted digest of ``Destination.account``.
     start: the option of that name.
+    is_removed: the last run did not have the sink.
     """
 
     account: bytes
     filters: tuple[str, ...]
     start: str | int
+    is_removed: bool = False
 
 
 IDENTITIES: Final = StateKind[dict[str, SinkIdentity]](b"\0sink-accounts", dict[str, SinkIdentity])
@@ -68,23 +74,35 @@ class SinkRenames:
         copies: the store keys of ``newest_states.COPIES``, which each move updates.
         """
         self._stored = await IDENTITIES.read(self._committer.store) or {}
-        plan = plan_renames(_profiles(self._stored), _profiles(self._configured), self._may_follow)
+        used = await self._used_names()
+        last_run = {name: one for name, one in self._stored.items() if not one.is_removed}
+        plan = plan_renames(_profiles(last_run), _profiles(self._configured), self._may_follow)
+        formers = {new: old for old, new in plan.new_names.items()}
+        returning = sorted(used & (self._configured.keys() - last_run.keys()))
+        foreign = [name for name in returning if await self._is_foreign(name, formers.get(name))]
         spares: dict[str, str] = {}
         moves: list[tuple[str, str]] = []
-        for name in plan.displaced:
-            if await self._move(name, spare := spare_name(name, await self._used_names()), copies):
+        for name in (*plan.displaced, *foreign):
+            spare = spare_name(name, {*used, *self._configured, *spares.values()})
+            if await self._move(name, spare, copies):
                 spares[name] = spare
                 moves.append((name, spare))
+                if name not in plan.new_names:
+                    log_displacement(log, "sink", name, spare)
         for old, new in plan.new_names.items():
             if await self._move(source := spares.get(old, old), new, copies):
                 moves.append((source, new))
-                log.info("sink %r takes over the backlog of %r", new, old)
+                log_takeover(log, "sink", old, new)
+        kept = {*used, *self._configured, *spares.values()}
+        if self._stored.keys() - kept:
+            self._store({name: one for name, one in self._stored.items() if name in kept})
         self.note_accounts()
         return moves
 
     def note_accounts(self) -> None:
         """Store the identities of the configured sinks. Call this again after a reload."""
-        identities = {
+        identities = {name: one._replace(is_removed=True) for name, one in self._stored.items()}
+        identities |= {
             name: SinkIdentity(self._digest(name, name), one.filters, one.start)
             for name, one in self._configured.items()
         }
@@ -99,28 +117,57 @@ class SinkRenames:
     def _may_follow(self, old: str, new: str) -> bool:
         """A new name with a new ``start`` asks for the history again, and so is a new sink."""
         was = self._stored[old]
-        replays = new not in self._stored and self._configured[new].start not in ("head", was.start)
+        is_new = new not in self._stored or self._stored[new].is_removed
+        replays = is_new and self._configured[new].start not in ("head", was.start)
         return not replays and self._digest(old, new) == was.account
 
+    async def _is_foreign(self, name: str, former: str | None) -> bool:
+        """Return whether another account may have left the messages under a name that returns.
+
+        former: the name of the last run, if the sink is renamed.
+        """
+        if is_spare(name):
+            return False
+        if name in self._stored:
+            return self._digest(name, name) != self._stored[name].account
+        return former is not None and not await self._has_replaced(former, name)
+
+    async def _has_replaced(self, name: str, removed: str) -> bool:
+        """Return whether a sink got all filters of a removed sink, after that one had stopped."""
+        store = self._committer.store
+        try:
+            own = await store.snapshot(SINK_PREFIX + name.encode())
+            other = await store.snapshot(SINK_PREFIX + removed.encode())
+        except RecordDamaged:  # ``_move`` moves no damaged record
+            return False
+        if own is None or other is None:
+            return False
+        later = {s.filter for s in own.subscriptions if s.from_offset >= other.consumer.cursor}
+        return all(one.filter in later for one in other.subscriptions if one.qos)
+
     async def _used_names(self) -> set[str]:
+        """Return the names that have a record, queued messages or dead letters."""
         store = self._committer.store
         names = [one.client_id async for one in records_of(store, SINK_PREFIX)]
-        names += (one.queue for one in await store.outbox.backlog())
-        return {*self._configured, *(one.removeprefix(SINK_PREFIX).decode() for one in names)}
+        queues = await store.outbox.backlog()
+        names += (one.queue for one in queues if one.waiting or one.claimed or one.dead)
+        return {one.removeprefix(SINK_PREFIX).decode() for one in names}
 
     async def _move(self, old: str, new: str, copies: set[bytes]) -> bool:
         names = old.encode(), new.encode()
         try:
             ops = await record_moves(self._router, *(SINK_PREFIX + one for one in names))
+            # Dead letters outlive their record, and then move alone.
+            if not ops and await self._committer.store.snapshot(SINK_PREFIX + names[0]):
+                return False
         except RecordDamaged:  # the start reports the damage when it reads the record again
-            return False
-        if not ops:
             return False
         moved = await copy_moves(self._committer.store, copies, old, new)
         for op in (*ops, *moved, RenameQueue(*names)):
             self._committer.submit(op)
         others = dict(self._stored)
-        others[new] = others.pop(old)
+        if old in others:
+            others[new] = others.pop(old)
         self._store(others)
         await self._committer.barrier(fails_if_full=True)
         return True

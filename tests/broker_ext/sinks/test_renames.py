@@ -1,12 +1,13 @@
 """A renamed sink keeps its backlog and its dead letters, and no other account gets them."""
 
 from dataclasses import replace
+from functools import partial
 from itertools import count
 
 import pytest
 
 from broker_ext.admin.outbox import outbox_reissue
-from broker_ext.admin.parked import outbox_parked
+from broker_ext.admin.parked import outbox_discard, outbox_parked
 from broker_ext.config.sinks import BridgeSettings, WebhookSettings
 from broker_ext.metrics.problem_kinds import ProblemKind
 from broker_ext.sinks.renaming import IDENTITIES
@@ -119,8 +120,8 @@ async def test_the_backlog_stays_under_the_former_name(endpoint, tmp_path, chang
                 more = {"headers": {"X-Tenant": "b"}}
             case "header_file" | "secret_file":
                 (token if change == "header_file" else secret).write_text("of the second tenant")
-            case "no digest":  # as in a store of an earlier release
-                await broker.core.committer.apply(DropState(IDENTITIES.prefix))
+            case "no digest":
+                await forget_digests(broker)
             case "later":
                 await broker.restart(sinks=())
             case "start":
@@ -220,13 +221,86 @@ async def test_the_next_start_completes_an_interrupted_swap(endpoint, backend):
         assert by_path(endpoint) == {"x": [b"x"] * 3, "y": [b"y"]}
 
 
-async def test_giving_the_former_name_to_its_replacement_ends_the_warning(endpoint, backend):
-    other = {"headers": {"Authorization": "new"}}
+async def forget_digests(broker):
+    """Make the store look like that of a release without digests."""
+    await broker.core.committer.apply(DropState(IDENTITIES.prefix))
+
+
+@pytest.mark.parametrize("has_digest", [True, False])
+@pytest.mark.parametrize("own_filter", ["u/#", "t/#"])
+async def test_a_rename_to_a_parked_name_gets_nothing_of_another_account(
+    endpoint, caplog, has_digest, own_filter
+):
+    kept = hook(endpoint, "wa", own_filter, path="x")
+    own_letters = int(own_filter == "t/#")
+    endpoint.answers.extend([Answer(422)] * (1 + own_letters))
+    await endpoint.start()
+    async with running(sinks=(kept, hook(endpoint, "gone", path="y"))) as broker:
+        await queue(broker, b"dead")
+        for name in ["gone", "wa"][: 1 + own_letters]:
+            await until(partial(dead_letters, broker, name))
+        await broker.restart(sinks=(kept,))
+        await queue(broker, b"1", b"2")
+        if not has_digest:
+            await forget_digests(broker)
+            await broker.restart()
+        for _ in range(2):
+            await broker.restart(sinks=(replace(kept, name="gone"),))
+            assert await parked(broker) == {"gone.former": 2}
+        assert len(await dead_letters(broker, "gone.former")) == 1
+        assert len(await dead_letters(broker, "gone")) == own_letters
+    warnings = [one.getMessage() for one in caplog.records if one.levelname == "WARNING"]
+    assert "sink 'gone' takes over the backlog of 'wa'" in warnings
+    assert sum("now kept as 'gone.former'" in one for one in warnings) == 1
+
+
+@pytest.mark.parametrize(
+    ("path", "has_digest", "owner"),
+    [("x", True, "erp"), ("x", False, "erp"), ("y", True, "erp.former")],
+)
+async def test_a_parked_backlog_returns_only_to_its_account(endpoint, path, has_digest, owner):
+    async with running(sinks=(hook(endpoint, "erp", path="x"),)) as broker:
+        await queue(broker, b"1")
+        await broker.restart(sinks=())
+        if not has_digest:
+            await forget_digests(broker)
+        await broker.restart()
+        await broker.restart(sinks=(hook(endpoint, "erp", path=path),))
+        names = "erp", "erp.former"
+        assert await queued(broker, *names) == [name == owner for name in names]
+
+
+async def test_dead_letters_stay_with_their_account_after_a_discard(endpoint):
+    kept = hook(endpoint, "wa", "u/#", path="x")
+    endpoint.answers.append(Answer(422))
+    await endpoint.start()
+    async with running(sinks=(kept, hook(endpoint, "gone", path="y"))) as broker:
+        await queue(broker, b"dead")
+        await until(lambda: dead_letters(broker, "gone"))
+        await broker.restart(sinks=(kept,))
+        await outbox_discard(broker.core, sink="gone")
+        assert await record(broker, "gone") is None
+        await broker.restart(sinks=(replace(kept, name="gone"),))
+        assert await dead_letters(broker, "gone") == []
+        assert len(await dead_letters(broker, "gone.former")) == 1
+
+
+@pytest.mark.parametrize("case", ["same account", "no digest", "new token"])
+async def test_giving_the_former_name_to_its_replacement_ends_the_warning(endpoint, backend, case):
+    other = {"headers": {"Authorization": "new"}} if case == "new token" else {}
     async with running(backend, sinks=(hook(endpoint, "erp"),)) as broker:
         await queue(broker, b"1", b"2", b"3")
+        if case == "no digest":
+            await forget_digests(broker)
+        elif case == "same account":
+            await broker.restart(sinks=())
         await broker.restart(sinks=(hook(endpoint, "crm", "t/#", "more/#", **other),))
         await queue(broker, b"4", b"5", b"6", topic=b"more/1")
         assert await parked(broker) == {"erp": 3}
+        if case == "new token":
+            await broker.restart(sinks=(hook(endpoint, "erp", "t/#", "more/#", **other),))
+            assert await parked(broker) == {"erp.former": 3}
+            await broker.restart(sinks=(hook(endpoint, "erp.former", "t/#", "more/#", **other),))
         await endpoint.start()
         await broker.restart(sinks=(hook(endpoint, "erp", "t/#", "more/#", **other),))
         await queue(broker, b"7")
