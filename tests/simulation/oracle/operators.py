@@ -37,6 +37,7 @@ def _wrong_row(evidence, outcomes, answer, row):
     client, time = row["client_id"], evidence.time
     if (
         "waits" not in row
+        or row["kind"] == "transient"  # the holdings below are those of the history
         or client.startswith("$inline/")  # see handlers/rules.py
         or time.restores
         or any(one.name[0] == "$" for one in evidence.subscriptions if one.client == client)
