@@ -50,6 +50,7 @@ allow_anonymous true
 persistence_location {directory}/
 max_queued_messages 0
 max_queued_bytes 0
+max_packet_size 268435455
 set_tcp_nodelay true
 user root
 """
