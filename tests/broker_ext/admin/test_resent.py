@@ -1,5 +1,6 @@
 """A dead letter is resent only if something delivers it, and waits under its receiver's name."""
 
+import json
 import shlex
 
 import pytest
@@ -101,6 +102,18 @@ async def test_the_dashboard_shows_no_webhook_for_a_resent_message(tmp_path, chr
             await page.shows("valve", "section:has(#resent)")
             await page.shows("1", "section:has(#sinks) td.number")
             assert "$sessions" not in await page.text("section:has(#sinks)")
+
+
+async def test_the_name_of_a_bridge_selects_its_dead_letters(tmp_path):
+    bridges = bridges_settings({name: options(free_port()) for name in ("up", "other")})
+    async with running(bridges=bridges) as broker:
+        await broker.offline_session(b"up", b"out/#")
+        owners = SESSION, bridges[1].session_id, b"up", SESSION
+        letters = [await dead_letter(broker, client_id) for client_id in owners]
+        async with controlled(broker, tmp_path):
+            result = await command(tmp_path, "outbox", "reissue", "--all", "up", "--json")
+        reissued = [one["message_id"] for one in json.loads(result.output)["reissued"]]
+        assert reissued == [letters[0], letters[3]]
 
 
 @pytest.mark.parametrize("words", ["history", "problems", "outbox parked", "top --once"])
