@@ -1,22 +1,22 @@
-"""Recognizes a renamed sink or bridge, and moves its record to the new name.
+"""Decides which sink or bridge gets each stored backlog at a start, and moves the records.
 
-A *destination* is a sink or a bridge. It is renamed if one name loses an address and an account at
-the same start as another name gets them. Patterns only choose among several candidates, and a tie
-renames nothing.
+A *destination* is a sink or a bridge, and its *account* includes its address. A configured
+destination can claim a backlog in three ways:
 
-The former name may still be configured, as after a swap. Its record then first moves to a *spare
-name*, where it counts as removed, and so stays parked unless a new name takes it over. But a name
-that has kept its patterns may only have had its address corrected, so such a name takes part in a
-rename only with a name that has the same patterns.
+- *Rename:* it has the account that the backlog had in the last run.
+- *Undo:* it has a name and an account that the backlog has had together, within the last week.
+- *Edit:* it has the name that the backlog had in the last run.
 
-What a destination left at an earlier start also moves to a spare name, if another account gets its
-name. Nobody configures a spare name by accident, so any account may take over under that name.
+The strongest claim wins, and a tie moves nothing. A backlog that loses its name first moves to a
+*spare name*, where it stays parked unless a claim has won it. Nobody configures a spare name by
+accident, so any account may take over under that name.
 """
 
 import hashlib
 import logging
 import os
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
+from functools import cache
 from itertools import chain, count, product
 from typing import Final, NamedTuple
 
@@ -33,27 +33,74 @@ ROUNDS: Final = 10_000
 
 
 class DestinationProfile(NamedTuple):
-    """What tells the destinations of one account apart.
+    """A destination as one run had it. Profiles are stored, so add fields only at the end.
 
     patterns: a sink's filters, or a bridge's patterns with their directions and prefixes.
-    client_id: the written client id of a bridge, or "".
-    id_name: the name in the default client id that a bridge has had, or "".
+    digest: the salted digest of the account's secret parts.
+    login: a bridge's address, user name and certificate file.
+    client_id: the client id of a bridge, or "".
+    id_name: the name in a bridge's default client id, or "" if the id is written.
+    start: a sink's option of that name.
+    until_ms: when the backlog lost this profile, or 0.
     """
 
-    patterns: frozenset[object]
+    name: str
+    patterns: frozenset[tuple[str, ...]]
+    digest: bytes = b""
+    login: tuple[str, ...] = ()
     client_id: str = ""
     id_name: str = ""
+    start: str | int = "head"
+    until_ms: int = 0
+
+
+class StoredBacklog(NamedTuple):
+    """The destinations that a backlog has had.
+
+    is_removed: the last run did not have the destination.
+    """
+
+    latest: DestinationProfile
+    earlier: tuple[DestinationProfile, ...]
+    is_removed: bool
+
+    def profiles(self, now_ms: int) -> tuple[DestinationProfile, ...]:
+        """Return what a later start can undo, if the backlog loses its latest profile now."""
+        latest = self.latest._replace(until_ms=now_ms)
+        others = (one for one in self.earlier if one._replace(until_ms=now_ms) != latest)
+        return *recent(others, now_ms), latest
 
 
 class RenamePlan(NamedTuple):
-    """The renames of one start.
+    """The moves of one start.
 
-    new_names: the new name of each renamed destination, by its former name.
-    displaced: the configured names whose record belongs to another destination.
+    new_names: the new name of each backlog that moves, by its stored name.
+    displaced: the configured names whose backlog must first move to a spare name.
     """
 
     new_names: dict[str, str]
     displaced: list[str]
+
+
+class _Claim(NamedTuple):
+    """The evidence that a backlog belongs to a destination, with the strongest kind first."""
+
+    has_client_id: bool
+    has_patterns: bool
+    has_account: bool
+    is_mutual: bool
+    """The name is unchanged, or two names are swapped. No earlier profile overrides that."""
+    is_undo: bool
+    is_same_name: bool
+    has_default_id: bool
+    common_patterns: int
+    is_last_run: bool
+    until_ms: int
+
+
+def recent(profiles: Iterable[DestinationProfile], now_ms: int) -> tuple[DestinationProfile, ...]:
+    """Return the earlier profiles to which a backlog can still return."""
+    return tuple(one for one in profiles if now_ms - one.until_ms <= UNUSED_S * 1000)
 
 
 def salted(secret: bytes, earlier: bytes = b"") -> bytes:
@@ -63,51 +110,89 @@ def salted(secret: bytes, earlier: bytes = b"") -> bytes:
 
 
 def plan_renames(
-    before: Mapping[str, DestinationProfile],
+    stored: Mapping[str, StoredBacklog],
     now: Mapping[str, DestinationProfile],
-    has_account: Callable[[str, str], bool],
+    has_account: Callable[[DestinationProfile, str], bool],
 ) -> RenamePlan:
-    """Pair the destinations of the last run with the configured destinations.
+    """Pair the stored backlogs with the configured destinations.
 
-    has_account: whether a name of the last run had the address and account of a configured name.
+    has_account: whether a configured name has the account of a profile.
     """
-    steady = {
-        name for name in now if name in before and before[name].patterns == now[name].patterns
+    has_account = cache(has_account)
+    returning = {name for name in now if name in stored and stored[name].is_removed}
+    adopted = set(filter(is_spare, returning))
+    at_home = {name for name in now if name in stored and has_account(stored[name].latest, name)}
+    # The replacement of a removed destination gets the former name, and delivers both backlogs.
+    merges = {
+        (old, new)
+        for old, new in product(stored.keys() - now.keys(), returning & at_home)
+        if not stored[old].is_removed
+        and stored[old].latest.patterns | stored[new].latest.patterns <= now[new].patterns
+        and all(has_account(one, new) for one in (stored[old].latest, *stored[old].earlier))
     }
-    candidates = {
-        (old, new): _likeness(old, before[old], new, now[new])
-        for old, new in product(before, now)
-        if (before[old].patterns == now[new].patterns or steady.isdisjoint((old, new)))
-        and has_account(old, new)
+    claims = {
+        (old, new): claim
+        for old, new in product(stored.keys() - adopted - {new for _, new in merges}, now)
+        if (claim := _claim(old, now[new], stored, now, has_account))
     }
     pairs: dict[str, str] = {}
-    while best := next((one for one in candidates if _beats_rivals(one, candidates)), None):
+    while best := next((one for one in claims if _beats_rivals(one, claims)), None):
         pairs[best[0]] = best[1]
-        candidates = {one: rank for one, rank in candidates.items() if not _are_rivals(one, best)}
+        claims = {one: claim for one, claim in claims.items() if not _are_rivals(one, best)}
     new_names = {old: new for old, new in pairs.items() if old != new}
-    undecided = {name for pair in candidates for name in pair if (name, name) not in candidates}
-    moving = {*new_names, *new_names.values(), *undecided}
-    return RenamePlan(new_names, sorted(moving & before.keys() & now.keys()))
+    taken = {new for old, new in new_names.items() if (old, new) not in merges}
+    staying = {*adopted, *(at_home - taken - new_names.keys()), *(pairs.keys() - new_names.keys())}
+    return RenamePlan(new_names, sorted((stored.keys() & now.keys()) - staying))
 
 
-def _likeness(old: str, was: DestinationProfile, new: str, now: DestinationProfile) -> list[int]:
-    """Return the evidence for a pair, with the strongest kind first."""
-    return [
-        bool(now.client_id) and was.client_id == now.client_id,
-        was.patterns == now.patterns,
-        old == new,
-        not now.client_id and was.id_name == new,
-        len(was.patterns & now.patterns),
-    ]
+def _claim(
+    old: str,
+    new: DestinationProfile,
+    stored: Mapping[str, StoredBacklog],
+    now: Container[str],
+    has_account: Callable[[DestinationProfile, str], bool],
+) -> _Claim | None:
+    """Return the strongest claim of a destination to the backlog under a stored name, if any."""
+    backlog, other = stored[old], stored.get(new.name)
+    claims = []
+    for was in backlog.latest, *backlog.earlier:
+        is_latest = was is backlog.latest
+        is_last_run = is_latest and not backlog.is_removed
+        has_client_id = bool(new.client_id) and was.client_id == new.client_id
+        has_default_id = not new.client_id and was.id_name == new.name
+        # A client id identifies a removed bridge as well as its name does.
+        is_named = was.name == new.name or (is_latest and (has_client_id or has_default_id))
+        is_own = (is_last_run or is_named) and has_account(was, new.name)
+        if is_own or (is_last_run and old == new.name):
+            is_mutual = (
+                other is not None
+                and not other.is_removed
+                and old in now
+                and has_account(other.latest, old)
+            )
+            claim = _Claim(
+                has_client_id=is_own and has_client_id,
+                has_patterns=was.patterns == new.patterns,
+                has_account=is_own,
+                is_mutual=is_last_run and is_mutual,
+                is_undo=was.name == new.name,
+                is_same_name=old == new.name,
+                has_default_id=has_default_id,
+                common_patterns=len(was.patterns & new.patterns),
+                is_last_run=is_last_run,
+                until_ms=was.until_ms,
+            )
+            claims.append(claim)
+    return max(claims, default=None)
 
 
 def _are_rivals(one: tuple[str, str], other: tuple[str, str]) -> bool:
     return one[0] == other[0] or one[1] == other[1]
 
 
-def _beats_rivals(pair: tuple[str, str], candidates: Mapping[tuple[str, str], list[int]]) -> bool:
-    rivals = (rank for one, rank in candidates.items() if one != pair and _are_rivals(one, pair))
-    return all(rank < candidates[pair] for rank in rivals)
+def _beats_rivals(pair: tuple[str, str], claims: Mapping[tuple[str, str], _Claim]) -> bool:
+    rivals = (claim for one, claim in claims.items() if one != pair and _are_rivals(one, pair))
+    return all(claim < claims[pair] for claim in rivals)
 
 
 def spare_name(name: str, used: Container[str]) -> str:
@@ -130,7 +215,7 @@ def log_takeover(log: logging.Logger, kind: str, old: str, new: str) -> None:
 def log_displacement(log: logging.Logger, kind: str, name: str, spare: str) -> None:
     """Log that a backlog stays parked under a spare name."""
     log.warning(
-        "%s %r may not have the address and account of the removed %s of that name, whose "
+        "%s %r may not be the same destination as the former %s of that name, whose "
         "backlog and dead letters are now kept as %r; to deliver them, give a %s that name",
         *(kind, name, kind, spare, kind),
     )

@@ -13,10 +13,12 @@ from broker_ext.config.sinks import SinkSettings
 from broker_ext.history.followers import records_of
 from broker_ext.history.renames import (
     DestinationProfile,
+    StoredBacklog,
     is_spare,
     log_displacement,
     log_takeover,
     plan_renames,
+    recent,
     record_moves,
     salted,
     spare_name,
@@ -39,12 +41,19 @@ class SinkIdentity(NamedTuple):
     account: the salted digest of ``Destination.account``.
     start: the option of that name.
     is_removed: the last run did not have the sink.
+    earlier: what the sink was before its renames and edits.
     """
 
     account: bytes
     filters: tuple[str, ...]
     start: str | int
     is_removed: bool = False
+    earlier: tuple[DestinationProfile, ...] = ()
+
+    def backlog(self, name: str, now_ms: int) -> StoredBacklog:
+        """Return the destinations of the backlog that is stored under a name."""
+        latest = _profile(name, self.filters)._replace(digest=self.account, start=self.start)
+        return StoredBacklog(latest, recent(self.earlier, now_ms), self.is_removed)
 
 
 IDENTITIES: Final = StateKind[dict[str, SinkIdentity]](b"\0sink-accounts", dict[str, SinkIdentity])
@@ -75,11 +84,18 @@ class SinkRenames:
         """
         self._stored = await IDENTITIES.read(self._committer.store) or {}
         used = await self._used_names()
-        last_run = {name: one for name, one in self._stored.items() if not one.is_removed}
-        plan = plan_renames(_profiles(last_run), _profiles(self._configured), self._may_follow)
-        formers = {new: old for old, new in plan.new_names.items()}
-        returning = sorted(used & (self._configured.keys() - last_run.keys()))
-        foreign = [name for name in returning if await self._is_foreign(name, formers.get(name))]
+        now_ms = self._committer.clock.now_ms()
+        plan = plan_renames(
+            {name: one.backlog(name, now_ms) for name, one in self._stored.items() if name in used},
+            {name: _profile(name, one.filters) for name, one in self._configured.items()},
+            self._has_account,
+        )
+        foreign = [
+            new
+            for old, new in plan.new_names.items()
+            if new in used - self._stored.keys()  # an earlier release has stored no digest
+            and not (is_spare(new) or await self._has_replaced(old, new))
+        ]
         spares: dict[str, str] = {}
         moves: list[tuple[str, str]] = []
         for name in (*plan.displaced, *foreign):
@@ -102,35 +118,24 @@ class SinkRenames:
     def note_accounts(self) -> None:
         """Store the identities of the configured sinks. Call this again after a reload."""
         identities = {name: one._replace(is_removed=True) for name, one in self._stored.items()}
-        identities |= {
-            name: SinkIdentity(self._digest(name, name), one.filters, one.start)
-            for name, one in self._configured.items()
-        }
+        for name, one in self._configured.items():
+            was = self._stored.get(name, SinkIdentity(b"", (), "head"))
+            digest = salted(self._senders[name].account, was.account)
+            identities[name] = SinkIdentity(digest, one.filters, one.start, earlier=was.earlier)
+            if was.account and (was.account, was.filters) != (digest, one.filters):
+                identities[name] = identities[name]._replace(earlier=self._profiles(name))
         if identities != self._stored:
             self._store(identities)
 
-    def _digest(self, old: str, new: str) -> bytes:
-        """Return the digest of a configured sink's account, with the salt of a stored name."""
-        earlier = self._stored[old].account if old in self._stored else b""
-        return salted(self._senders[new].account, earlier)
+    def _profiles(self, name: str) -> tuple[DestinationProfile, ...]:
+        now_ms = self._committer.clock.now_ms()
+        return self._stored[name].backlog(name, now_ms).profiles(now_ms)
 
-    def _may_follow(self, old: str, new: str) -> bool:
+    def _has_account(self, was: DestinationProfile, new: str) -> bool:
         """A new name with a new ``start`` asks for the history again, and so is a new sink."""
-        was = self._stored[old]
-        is_new = new not in self._stored or self._stored[new].is_removed
+        is_new = new != was.name and (new not in self._stored or self._stored[new].is_removed)
         replays = is_new and self._configured[new].start not in ("head", was.start)
-        return not replays and self._digest(old, new) == was.account
-
-    async def _is_foreign(self, name: str, former: str | None) -> bool:
-        """Return whether another account may have left the messages under a name that returns.
-
-        former: the name of the last run, if the sink is renamed.
-        """
-        if is_spare(name):
-            return False
-        if name in self._stored:
-            return self._digest(name, name) != self._stored[name].account
-        return former is not None and not await self._has_replaced(former, name)
+        return not replays and salted(self._senders[new].account, was.digest) == was.digest
 
     async def _has_replaced(self, name: str, removed: str) -> bool:
         """Return whether a sink got all filters of a removed sink, after that one had stopped."""
@@ -167,7 +172,7 @@ class SinkRenames:
             self._committer.submit(op)
         others = dict(self._stored)
         if old in others:
-            others[new] = others.pop(old)
+            others[new] = others.pop(old)._replace(earlier=self._profiles(old))
         self._store(others)
         await self._committer.barrier(fails_if_full=True)
         return True
@@ -177,5 +182,5 @@ class SinkRenames:
         self._committer.submit(IDENTITIES.put(identities))
 
 
-def _profiles(sinks: Mapping[str, SinkIdentity | SinkSettings]) -> dict[str, DestinationProfile]:
-    return {name: DestinationProfile(frozenset(one.filters)) for name, one in sinks.items()}
+def _profile(name: str, filters: Sequence[str]) -> DestinationProfile:
+    return DestinationProfile(name, frozenset((one,) for one in filters))

@@ -81,6 +81,35 @@ async def test_a_token_is_part_of_the_account(uplink, tmp_path, change):
         assert await queued(edge, "hub", "cloud") == ([0, 1] if is_reloaded else [1, 0])
 
 
+@pytest.mark.parametrize(
+    ("topics", "follows"),
+    [
+        (patterns("t/#", remote_prefix="B/"), False),
+        (patterns("t/+"), False),
+        (patterns("#", local_prefix="t/", remote_prefix="A/"), False),
+        (patterns("#", local_prefix="t/", remote_prefix="A/t/"), True),
+        (patterns("t/+", remote_prefix="A/") + patterns("u/#", remote_prefix="B/"), True),
+        (patterns("t/#", remote_prefix="A/") + patterns("#", remote_prefix="B/"), True),
+        (patterns("#", remote_prefix="B/") + patterns("t/#", remote_prefix="A/"), False),
+    ],
+)
+async def test_other_remote_topics_are_another_destination(uplink, topics, follows):
+    first = bridges_settings({"a": options(uplink.port, *patterns("t/#", remote_prefix="A/"))})
+    async with running(bridges=first) as edge:
+        await publish(edge, b"t/1", b"x")
+        await edge.restart(bridges=bridges_settings({"b": options(uplink.port, *topics)}))
+        assert await queued(edge, "a", "b") == ([0, 1] if follows else [1, 0])
+        await edge.restart(bridges=first)
+        assert await queued(edge, "a", "b") == [1, 0]
+
+
+async def test_the_log_names_the_spare_name_from_which_a_backlog_returns(uplink, caplog):
+    async with running(bridges=several(uplink.port, "ax1")) as edge:
+        for step in "", "ay1", "ax1":
+            await edge.restart(bridges=several(uplink.port, step))
+    assert "bridge 'a' takes over the backlog of 'a.former'" in caplog.messages
+
+
 async def test_an_identity_without_a_digest_still_reveals_a_rename(uplink, monkeypatch):
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr("broker_ext.bridges.stored_state.salted", lambda *_: b"")

@@ -147,7 +147,8 @@ async def test_a_reloaded_token_counts_and_is_not_stored(endpoint, tmp_path):
 @pytest.mark.parametrize(
     ("change", "follows"),
     [
-        ({"topic_prefix": "a/", "client_id": "other"}, True),
+        ({"client_id": "other"}, True),
+        ({"topic_prefix": "a/"}, False),
         ({"username": "b"}, False),
         ({"port": free_port()}, False),
     ],
