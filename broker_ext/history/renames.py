@@ -82,7 +82,7 @@ class RenamePlan(NamedTuple):
     displaced: list[str]
 
 
-class _Claim(NamedTuple):
+class _Evidence(NamedTuple):
     """The evidence that a backlog belongs to a destination, with the strongest kind first."""
 
     has_client_id: bool
@@ -151,7 +151,7 @@ def _claim(
     stored: Mapping[str, StoredBacklog],
     now: Container[str],
     has_account: Callable[[DestinationProfile, str], bool],
-) -> _Claim | None:
+) -> _Evidence | None:
     """Return the strongest claim of a destination to the backlog under a stored name, if any."""
     backlog, other = stored[old], stored.get(new.name)
     claims = []
@@ -170,7 +170,7 @@ def _claim(
                 and old in now
                 and has_account(other.latest, old)
             )
-            claim = _Claim(
+            claim = _Evidence(
                 has_client_id=is_own and has_client_id,
                 has_patterns=was.patterns == new.patterns,
                 has_account=is_own,
@@ -190,7 +190,7 @@ def _are_rivals(one: tuple[str, str], other: tuple[str, str]) -> bool:
     return one[0] == other[0] or one[1] == other[1]
 
 
-def _beats_rivals(pair: tuple[str, str], claims: Mapping[tuple[str, str], _Claim]) -> bool:
+def _beats_rivals(pair: tuple[str, str], claims: Mapping[tuple[str, str], _Evidence]) -> bool:
     rivals = (claim for one, claim in claims.items() if one != pair and _are_rivals(one, pair))
     return all(claim < claims[pair] for claim in rivals)
 
