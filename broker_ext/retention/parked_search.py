@@ -65,13 +65,15 @@ class ParkedBacklog(NamedTuple):
             cure = (
                 f"The {self.kind} is no longer configured, but still queues new messages. To "
                 f"deliver them, configure it under the name {self.name!r} again, and restart. "
-                f"If a new {self.kind} for the same receiver has replaced it, change only that "
-                f"{self.kind}'s name, which repeats what the new name has delivered meanwhile."
+                f"If a new {self.kind} with the same address and credentials has replaced it, "
+                f"change only that {self.kind}'s name, which repeats what the new name has "
+                "delivered meanwhile."
             )
             if not is_spare(self.name):
                 cure += (
-                    " With another address or account, the messages move to the name "
-                    f"{self.name + SPARE!r}, under which any account gets them."
+                    " If the address or a credential, such as a token, has changed, that restart "
+                    f"only moves the messages to the name {self.name + SPARE!r}. Then configure "
+                    "that name, under which any account gets them, and restart again."
                 )
         elif not self.is_configured:
             cure = (
