@@ -124,7 +124,7 @@ def subscribe_without_identifier(protocol, *_):
     protocol._client.subscribe([(name, 1) for name in protocol._filters])
 
 
-@pytest.mark.parametrize("journal_format", [1, 2, 3])
+@pytest.mark.parametrize("journal_format", [1, 2, 3, 4])
 def test_a_journal_of_each_release_keeps_its_commands(port, tmp_path, caplog, journal_format):
     unpack(f"commands/{journal_format}", tmp_path)
     with broker(port), running([device := FleetDevice(1, port, qos=2)]):
