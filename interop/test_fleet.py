@@ -77,7 +77,7 @@ class Sensor(FleetDevice):
 
     def _received(self, client, userdata, message):
         super()._received(client, userdata, message)
-        client.publish(f"sensors/{self.name}", message.properties.CorrelationData, qos=2)
+        client.publish(f"sensors/{self.name}", bytes(message.properties.CorrelationData), qos=2)
 
 
 def new_issuer():

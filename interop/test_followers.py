@@ -99,6 +99,18 @@ def test_a_byte_order_mark_in_a_property_does_not_stop_a_follower(broker, follow
     assert last.properties.CorrelationData == b"\xff"
 
 
+def test_correlation_data_is_bytes(broker, follow):
+    properties = wire.Properties(((wire.Property.CORRELATION_DATA, b"order-18"),))
+    request = wire.Publish(2, b"sensors/asked", 1, b"?", properties)
+    with socket.create_connection(("127.0.0.1", broker.port)) as publisher:
+        publisher.sendall(wire.encode(wire.Connect(5, b"asker")) + wire.encode(request, 5))
+        decoder, answers = wire.Decoder(server=False, version=5), []
+        while len(answers) < 2:
+            answers += decoder.feed(publisher.recv(4096))
+    (message,) = follow(1, "sensors/asked", port=broker.port, previous=1)
+    assert message.properties.CorrelationData.decode() == "order-18"
+
+
 def test_a_client_with_manual_ack_gets_more_than_one_window(broker, follow):
     sent = [b"%d" % n for n in range(250)]
     publish(broker, *sent, topic="sensors/ack")

@@ -88,7 +88,7 @@ class Observer:
 
     def _received(self, _client, _userdata, message):
         event = json.loads(message.payload)
-        if command := getattr(message.properties, "CorrelationData", b"").decode():
+        if command := str(getattr(message.properties, "CorrelationData", b""), "utf-8"):
             self.receipts[command] += 1
             self.outcomes[command] = event
         else:

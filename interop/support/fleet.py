@@ -52,7 +52,7 @@ class FleetDevice:
         client.subscribe(f"cmd/{self.name}", qos=self._qos)
 
     def _received(self, _client: object, _userdata: object, message: Any) -> None:
-        self.seen[message.properties.CorrelationData.decode()] += 1
+        self.seen[str(message.properties.CorrelationData, "utf-8")] += 1
 
 
 @contextmanager
