@@ -15,6 +15,7 @@ accident, so any account may take over under that name.
 import hashlib
 import logging
 import os
+import re
 from collections.abc import Callable, Container, Iterable, Mapping
 from functools import cache
 from itertools import chain, count, product
@@ -27,6 +28,7 @@ from storage.api import Advance, CloseBacklog, Detach, Discard, Op, Snapshot, Su
 from storage.api.reports import PARKED_IN, PARKED_OUT
 
 SPARE: Final = ".former"
+_SPARE_ENDING: Final = re.compile(rf"({re.escape(SPARE)}(-[0-9]+)?)+\Z")
 SALT_BYTES: Final = 16
 ROUNDS: Final = 10_000
 """Slows the guessing of a password from its digest, and costs a start a few milliseconds."""
@@ -204,7 +206,12 @@ def spare_name(name: str, used: Container[str]) -> str:
 
 def is_spare(name: str) -> bool:
     """Return whether a name is a spare name, under which any account may take over a backlog."""
-    return SPARE in name
+    return name != original_name(name)
+
+
+def original_name(name: str) -> str:
+    """Return a name without the endings that ``spare_name`` has added."""
+    return _SPARE_ENDING.sub("", name)
 
 
 def log_takeover(log: logging.Logger, kind: str, old: str, new: str) -> None:

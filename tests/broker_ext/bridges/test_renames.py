@@ -185,6 +185,15 @@ async def test_the_name_of_a_parked_backlog_is_taken_at_a_later_start(uplink, st
         assert await queued(edge, *names) == [backlogs.get(name, 0) for name in names]
 
 
+async def test_a_name_that_only_resembles_a_spare_name_keeps_its_account(uplink):
+    name = "hub.formerly"
+    async with running(bridges=one(uplink.port, name, "t/#", username="x")) as edge:
+        await publish(edge, b"t/1", b"x")
+        await edge.restart(bridges=())
+        await edge.restart(bridges=one(uplink.port, name, "t/#", username="y"))
+        assert await queued(edge, name, f"{name}.former") == [0, 1]
+
+
 @pytest.mark.parametrize("user", ["x", "y"])
 async def test_giving_the_former_name_to_its_replacement_ends_the_warning(
     broker, uplink, disk, user

@@ -271,6 +271,15 @@ async def test_a_parked_backlog_returns_only_to_its_account(endpoint, path, has_
         assert await queued(broker, *names) == [name == owner for name in names]
 
 
+@pytest.mark.parametrize("name", ["erp.formerly", "erp.former.eu", "erp.former-eu"])
+async def test_a_name_that_only_resembles_a_spare_name_keeps_its_account(endpoint, name):
+    async with running(sinks=(hook(endpoint, name, path="x"),)) as broker:
+        await queue(broker, b"1")
+        await broker.restart(sinks=())
+        await broker.restart(sinks=(hook(endpoint, name, path="y"),))
+        assert await queued(broker, name, f"{name}.former") == [0, 1]
+
+
 async def test_dead_letters_stay_with_their_account_after_a_discard(endpoint):
     kept = hook(endpoint, "wa", "u/#", path="x")
     endpoint.answers.append(Answer(422))
