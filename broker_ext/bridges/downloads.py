@@ -7,6 +7,7 @@ and packet id have arrived. This module only makes the decisions, and does no I/
 """
 
 from collections import deque
+from collections.abc import Hashable
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
@@ -57,7 +58,17 @@ class Downloads:
         self._is_given_up = False
         self._repeated: Download | None = None
         """A refused message that is being resent, and is unacknowledged on this connection."""
+        self._route: Hashable = None
+        self._repeated_on: Hashable = None
         self._has_answered_ahead = False
+
+    def note_route(self, route: Hashable) -> None:
+        """Note the address and protocol of the next connection attempt.
+
+        An early acknowledgement takes only the route on which its message came. At another address,
+        the packet id may belong to another message, and another protocol may be ignored.
+        """
+        self._route = route
 
     def handling(self, download: Download, *, is_too_large: bool) -> DownloadAction:
         """Decide what to do with a PUBLISH whose header has arrived.
@@ -73,7 +84,7 @@ class Downloads:
             return DownloadAction.TAKE
         if not download.qos or download not in self._refused:
             return DownloadAction.REFUSE_NOW
-        self._repeated = download
+        self._repeated, self._repeated_on = download, self._route
         return DownloadAction.REFUSE_AT_END
 
     def refuse(self, download: Download) -> bool:
@@ -94,8 +105,9 @@ class Downloads:
     def connection_ended(self, download: Download | None, carried: int, now_s: float) -> None:
         """Count a broken transfer, and give up on a message that keeps breaking off.
 
-        A connection counts only if it carried CARRIED_BYTES_MIN of the message, which shows that a
-        small message would have got through.
+        Call this for each connection that the remote broker has accepted. A connection counts only
+        if it carried CARRIED_BYTES_MIN of the message, which shows that a small message would have
+        got through.
 
         download: the partly received, unacknowledged message, if any.
         carried: how many bytes of that message arrived.
@@ -129,8 +141,9 @@ class Downloads:
 
     def answer_ahead(self) -> bytes:
         """Return the acknowledgement of a refused message to send right after CONNECT, or b""."""
-        download, self._repeated = self._repeated, None
+        download = self._repeated if self._repeated_on == self._route else None
         self._has_answered_ahead = download is not None
         if download is None:
             return b""
+        self._repeated = None
         return (PUBACK_HEAD if download.qos == 1 else PUBREC_HEAD) + two_bytes(download.packet_id)
