@@ -185,6 +185,25 @@ async def test_the_name_of_a_parked_backlog_is_taken_at_a_later_start(uplink, st
         assert await queued(edge, *names) == [backlogs.get(name, 0) for name in names]
 
 
+@pytest.mark.parametrize("is_upgraded", [False, True])
+async def test_a_parked_backlog_does_not_return_to_another_token(
+    uplink, tmp_path, monkeypatch, is_upgraded
+):
+    (token := tmp_path / "token").write_text("a")
+    hub = one(uplink.port, "hub", "t/#", username="token", password_file=str(token))
+    async with running() as edge:
+        with monkeypatch.context() as earlier_release:
+            if is_upgraded:
+                earlier_release.setattr("broker_ext.bridges.stored_state.salted", lambda *_: b"")
+            await edge.restart(bridges=hub)
+        await publish(edge, b"t/1", b"x")
+        await edge.restart(bridges=hub)
+        await edge.restart(bridges=())
+        token.write_text("b")
+        await edge.restart(bridges=hub)
+        assert await queued(edge, "hub", "hub.former") == [0, 1]
+
+
 async def test_a_name_that_only_resembles_a_spare_name_keeps_its_account(uplink):
     name = "hub.formerly"
     async with running(bridges=one(uplink.port, name, "t/#", username="x")) as edge:
