@@ -72,7 +72,7 @@ class ParkedBacklog(NamedTuple):
             if not is_spare(self.name):
                 cure += (
                     " If the address or a credential, such as a token, has changed, that restart "
-                    f"only moves the messages to the name {self.name + SPARE!r}. Then configure "
+                    f"may only move the messages to the name {self.name + SPARE!r}. Then configure "
                     "that name, under which any account gets them, and restart again."
                 )
         elif not self.is_configured:
