@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from broker_ext.access.identities import may_use_client_id
@@ -171,6 +171,7 @@ VALUES = st.sampled_from(["true", "false", "1", "-1", "1883 ::1", "7d", "#"]) | 
 
 @settings(derandomize=True, max_examples=300)
 @given(st.lists(st.tuples(st.sampled_from(NAMES), VALUES), max_size=6))
+@example([("allow_anonymous", "-1"), ("allow_anonymous", "true")])
 @pytest.mark.campaign
 def test_no_file_opens_a_listener_to_anonymous_clients_unasked(lines):
     given = [conf.Directive(Path("f"), 1, *line) for line in [("listener", "1"), *lines]]
@@ -180,7 +181,8 @@ def test_no_file_opens_a_listener_to_anonymous_clients_unasked(lines):
         assert str(error).startswith("f:1: ")  # noqa: PT017 - either outcome is right
         return
     if any(listener["allow_anonymous"] for listener in access(found)):
-        assert any(one.name.endswith("allow_anonymous") and one.flag() for one in given)
+        values = [value for name, value in lines if name.endswith("allow_anonymous")]
+        assert any(value.split()[:1] in (["true"], ["1"]) for value in values)
 
 
 @pytest.mark.parametrize(
