@@ -75,21 +75,27 @@ def payloads(messages):
     return [message.payload for message in messages]
 
 
+def publish_packets(broker, *packets):
+    """Send raw PUBLISH packets with QoS 1, and wait for the CONNACK and each PUBACK."""
+    encoded = b"".join(wire.encode(packet, 5) for packet in packets)
+    with socket.create_connection(("127.0.0.1", broker.port)) as publisher:
+        publisher.sendall(wire.encode(wire.Connect(5, b"raw")) + encoded)
+        decoder, answers = wire.Decoder(server=False, version=5), []
+        while len(answers) < 1 + len(packets):
+            answers += decoder.feed(publisher.recv(4096))
+
+
 def test_a_byte_order_mark_in_a_property_does_not_stop_a_follower(broker, follow):
     pairs = (
         (wire.Property.USER_PROPERTY, (b"unit", "\ufeff°C".encode())),
         (wire.Property.CONTENT_TYPE, "\ufefftext/plain".encode()),
         (wire.Property.CORRELATION_DATA, b"\xff"),
     )
-    marked = b"".join(
-        wire.encode(wire.Publish(2, b"sensors/bom", n, b"%d" % n, wire.Properties(pairs)), 5)
+    marked = (
+        wire.Publish(2, b"sensors/bom", n, b"%d" % n, wire.Properties(pairs))
         for n in range(1, 151)  # more than the broker has in flight, so each needs its PUBACK
     )
-    with socket.create_connection(("127.0.0.1", broker.port)) as publisher:
-        publisher.sendall(wire.encode(wire.Connect(5, b"bom")) + marked)
-        decoder, answers = wire.Decoder(server=False, version=5), []
-        while len(answers) < 151:
-            answers += decoder.feed(publisher.recv(4096))
+    publish_packets(broker, *marked)
     messages = follow(150, "sensors/bom", port=broker.port, previous=150)
     assert payloads(messages) == [b"%d" % n for n in range(1, 151)]
     last = messages[-1]
@@ -101,12 +107,7 @@ def test_a_byte_order_mark_in_a_property_does_not_stop_a_follower(broker, follow
 
 def test_correlation_data_is_bytes(broker, follow):
     properties = wire.Properties(((wire.Property.CORRELATION_DATA, b"order-18"),))
-    request = wire.Publish(2, b"sensors/asked", 1, b"?", properties)
-    with socket.create_connection(("127.0.0.1", broker.port)) as publisher:
-        publisher.sendall(wire.encode(wire.Connect(5, b"asker")) + wire.encode(request, 5))
-        decoder, answers = wire.Decoder(server=False, version=5), []
-        while len(answers) < 2:
-            answers += decoder.feed(publisher.recv(4096))
+    publish_packets(broker, wire.Publish(2, b"sensors/asked", 1, b"?", properties))
     (message,) = follow(1, "sensors/asked", port=broker.port, previous=1)
     assert message.properties.CorrelationData.decode() == "order-18"
 
