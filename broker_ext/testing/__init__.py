@@ -8,5 +8,13 @@ from broker_ext.testing.broker import BackgroundBroker
 from broker_ext.testing.isolation import isolated
 from broker_ext.testing.letters import HandlerDeadLetter, dead_letters
 from broker_ext.testing.message import FakeMessage
+from broker_ext.testing.time_travel import advance
 
-__all__ = ["BackgroundBroker", "FakeMessage", "HandlerDeadLetter", "dead_letters", "isolated"]
+__all__ = [
+    "BackgroundBroker",
+    "FakeMessage",
+    "HandlerDeadLetter",
+    "advance",
+    "dead_letters",
+    "isolated",
+]

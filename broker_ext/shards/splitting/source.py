@@ -12,6 +12,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from broker_ext.inline.delayed import DELAYED
 from broker_ext.shards.log.states import LogPosition
 from broker_ext.shards.maintenance.stopped_log import position_in
 from storage.api.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnusable
@@ -20,6 +21,7 @@ from storage.disk.marker import Markers
 from storage.disk.ownership import open_own, open_regular
 from storage.encryption.database import key_rows, unlock, with_encryption
 from storage.encryption.keys import Keyring
+from storage.engine import states
 from storage.engine.check import check
 from storage.maintenance.files import (
     Kind,
@@ -146,6 +148,8 @@ def _must_be_splittable(txn: ReadTxn) -> None:
     if read_applied(txn).sequence:  # other nodes may have more records
         reason = "it belongs to a cluster: `backup` and `restore` it, and split the restored store"
         raise StoreUnusable("", reason)
+    if states.page(txn, DELAYED.prefix):
+        raise StoreUnusable("", "it has delayed messages, which shards cannot deliver")
     if violations := check(txn):
         reason = (
             f"it is damaged ({len(violations)} findings, the first: {violations[0]});"
