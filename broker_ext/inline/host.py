@@ -64,7 +64,7 @@ class SubscriptionHost:
         Raises:
             TypeError, ValueError: an argument is invalid.
             RuntimeError: the broker is not running, is a standby, or is a shard other than 0, or
-                the program is attached.
+                an attached program passes a name.
         """
         return self._subscribe(name, filters, max_inflight, payload)
 
