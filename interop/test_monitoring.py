@@ -302,5 +302,5 @@ async def test_the_commands_for_parked_backlogs_run_as_printed(tmp_path, monkeyp
         await (await broker.connect(clean=True)).deliver(b"orders", b"1")
         assert {row["name"] for row in await outbox_parked(broker.core)} == {"erp", "hub"}
         async with controlled(broker, tmp_path):
-            await asyncio.to_thread(sh, blocks("monitoring", "sh")[1])
+            await asyncio.to_thread(sh, blocks("edits", "sh")[0])
         assert [row["name"] for row in await outbox_parked(broker.core)] == ["hub"]

@@ -48,6 +48,10 @@ RUN_BY = {
     "cluster": (5, ["tests/broker_ext/cluster/test_manual.py"]),
     "containers": (2, [TUTORIAL, HOSTED]),
     "devices": (2, [PATH]),
+    "edits": (
+        1,
+        ["interop/test_monitoring.py::test_the_commands_for_parked_backlogs_run_as_printed"],
+    ),
     "embedding": (5, [PATH, ACCESS]),
     "encryption": (3, [CLI]),
     "followers": (
@@ -65,13 +69,7 @@ RUN_BY = {
     "libraries": (1, ["interop/test_offline_member.py"]),
     "logins": (4, [PATH]),
     "metrics": (1, [CLI]),
-    "monitoring": (
-        2,
-        [
-            "interop/test_monitoring.py::test_prometheus_can_read_the_copied_token",
-            "interop/test_monitoring.py::test_the_commands_for_parked_backlogs_run_as_printed",
-        ],
-    ),
+    "monitoring": (1, ["interop/test_monitoring.py::test_prometheus_can_read_the_copied_token"]),
     "mosquitto": (
         3,
         [
