@@ -1,4 +1,4 @@
-"""Validates the option ``silence``. ``broker_ext.events.silence`` watches the sources."""
+"""Validates the option ``silence``. ``broker_ext.timers.silence`` watches the sources."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -12,9 +12,9 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from broker_ext.inline.delayed import DELAYED
 from broker_ext.shards.log.states import LogPosition
 from broker_ext.shards.maintenance.stopped_log import position_in
+from broker_ext.timers.delayed import DELAYED
 from storage.api.errors import StoreCorrupt, StoreOfOtherVersion, StoreUnusable
 from storage.disk.identity import Sidecar, changed
 from storage.disk.marker import Markers
@@ -149,7 +149,11 @@ def _must_be_splittable(txn: ReadTxn) -> None:
         reason = "it belongs to a cluster: `backup` and `restore` it, and split the restored store"
         raise StoreUnusable("", reason)
     if states.page(txn, DELAYED.prefix):
-        raise StoreUnusable("", "it has delayed messages, which shards cannot deliver")
+        reason = (
+            "it has delayed messages, which shards cannot publish: wait until they are due, or "
+            "cancel them with `amqtt-durable delayed`"
+        )
+        raise StoreUnusable("", reason)
     if violations := check(txn):
         reason = (
             f"it is damaged ({len(violations)} findings, the first: {violations[0]});"

@@ -39,7 +39,7 @@ def test_the_error_names_the_argument_and_the_forms(time):
 
 @each_form
 def test_publishing_and_handlers(time):
-    assert encode_output("a", "", expiry=time)[1] == 90
+    assert encode_output("a", "", expiry=time).expiry_s == 90
     handler = Handler("app", ["a"], print, retry=[time], timeout=time)
     assert (handler.retry_delays_ms, handler.timeout_s) == ((90_000,), 90)
 

@@ -1,0 +1,7 @@
+"""What the broker publishes because time has passed. README.md has the reasons for the design.
+
+delayed         the program's pending messages, in memory and in the store
+release         publishes each pending message when it is due
+silence         reports the sources that have stopped publishing
+silent_sources  keeps the reported sources, so that operators can list them
+"""
