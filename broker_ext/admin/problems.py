@@ -48,6 +48,16 @@ async def problems(
     }
 
 
+async def gap_dismiss(broker: Broker, *, client_id: str) -> responses.Dismissed:
+    """End the problem ``handler_gap`` of one handler or subscription, until its next loss.
+
+    client_id: The client id that ``problems`` lists, such as ``$inline/readings``.
+    """
+    was_listed = broker.losses.program_gaps.dismiss(name_of(client_id))
+    await broker.committer.barrier()
+    return {"dismissed": was_listed}
+
+
 def followers(broker: Broker) -> list[responses.FollowerRow]:
     """Describe the online and offline followers with the largest lag, largest first."""
     known = broker.events.problems.followers

@@ -95,6 +95,11 @@ async def kick(shards: ShardSet, given: Result) -> Any:
     return await shards.ask(shards.home(given["client_id"]), "kick", given)
 
 
+async def gap_dismiss(shards: ShardSet, given: Result) -> Any:
+    """Have the handler's shard end the report."""
+    return await shards.ask(shards.home(given["client_id"]), "gap_dismiss", given)
+
+
 async def _change(name: str, shards: ShardSet, given: Result) -> Any:
     """Apply ``forget`` or ``assign`` to one session, or to one page of a shard's sessions.
 

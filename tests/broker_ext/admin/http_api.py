@@ -31,6 +31,7 @@ ARGUMENTS = {
     "retained_show": {"topic": "r"},
     "retained_delete": {"topic": "r"},
     "replay": {"handler": "app", "since_ms": 1, "partial": True},
+    "gap_dismiss": {"client_id": "$inline/app"},
     "replay_progress": {"handler": "app"},
     "replay_cancel": {"handler": "app"},
     "assign": {"user": "alice", "client_id": "offline"},

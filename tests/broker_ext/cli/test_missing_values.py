@@ -194,7 +194,7 @@ HARMLESS_ROUTES = {
     *("message_show", "retained", "retained_show", "rekey_progress", "reload_dry_run"),
     *("replay", "replay_progress", "replay_cancel", "user_changed", "group_backlogs"),
     *("outbox_backlog", "outbox_dead_letters", "outbox_show", "outbox_audit", "outbox_parked"),
-    *("shards", "shard_catch_up", "cluster", "cluster_catch_up"),
+    *("shards", "shard_catch_up", "cluster", "cluster_catch_up", "gap_dismiss"),
 }
 
 
