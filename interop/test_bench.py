@@ -199,6 +199,13 @@ def test_the_payloads_benchmark_measures_both_kinds_of_handler():
     assert all(float(first.replace(",", "")) > 0 for _, first, *_ in rows)
 
 
+def test_the_readers_benchmark_counts_every_delivery():
+    sizes = "--readers 3 --workers 2 --seconds 0.2"
+    command = [sys.executable, "-m", "interop.bench.readers", *sizes.split()]
+    rows = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
+    assert [deliveries for _, deliveries, *_ in rows] == ["60", "60"]
+
+
 def test_the_replay_benchmark_reports_both_rates():
     command = [sys.executable, "-m", "interop.bench.replay", "--messages", "2000"]
     ((messages, *figures),) = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))

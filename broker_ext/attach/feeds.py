@@ -9,13 +9,15 @@ from typing import Final
 from broker_ext.attach import frames
 from broker_ext.attach.link import ProgramLink
 from broker_ext.inline.client import InlineClient
+from broker_ext.inline.delivery import InlineDelivery
 from broker_ext.inline.sessions import InlineSessions
 from storage.system.timeline import Timeline
 
 FEEDS_MAX: Final = 2000
 """The most subscriptions of one connection."""
 TAKE_MAX: Final = 100
-"""The most messages in one reply. The session's send quota also limits their bytes."""
+TAKE_BYTES: Final = 1 << 16
+"""A reply takes no further message when it has TAKE_MAX messages, or this many bytes."""
 
 
 class ProgramFeeds:
@@ -63,9 +65,7 @@ class ProgramFeeds:
         client = self._clients.get(feed)
         if client is None or (first := await client.next()) is None:
             return frames.TakeReply([], None, 0)
-        deliveries = [first]
-        if client.has_backlog:
-            await client.add_ready(deliveries, TAKE_MAX)
+        deliveries = _with_ready(first)
         # Until they are encoded, the messages of all readers share their payloads.
         await self._link.drained()
         timeline = client.timeline
@@ -83,3 +83,15 @@ class ProgramFeeds:
         """End all subscriptions, because the connection has ended or the broker stops."""
         for client in self._clients.values():
             client.close()
+
+
+def _with_ready(first: InlineDelivery) -> list[InlineDelivery]:
+    """Return the deliveries of one reply."""
+    deliveries, size = [first], 0
+    while len(deliveries) < TAKE_MAX:
+        entry = deliveries[-1].entry
+        size += len(entry.topic) + len(entry.payload) + len(entry.properties)
+        if size >= TAKE_BYTES or (delivery := first.source.take()) is None:
+            break
+        deliveries.append(delivery)
+    return deliveries
