@@ -22,12 +22,24 @@ from broker_ext.sessions.session import Session
 from broker_ext.wire import Connect, Property, ReasonString
 from storage.api import Entry, RetainedDue
 
+PROBE: Final = Connect(4, b"", clean_start=False, keep_alive_s=97)
+"""A CONNECT of ``bridges.probing``, which every broker refuses [MQTT-3.1.3-8].
+
+The odd keep alive tells it from a device without a client id, whose refusal is a problem.
+"""
 ASKS_ABOUT_RETAINED: Final = b"tell", b"retained"
 UNQUEUED_RETAINED: Final = b"unqueued-retained"
 SEARCHED_MAX: Final = 20_000
 """How many retained topics one CONNECT may search. The search blocks the event loop."""
 FILTER_BYTES_MAX: Final = 4096
 """The size of all filters in one CONNACK. A bridge downloads the filters that are left out."""
+
+
+def is_probe(connect: Connect) -> bool:
+    """Return whether a CONNECT is PROBE, with any version and feature."""
+    return connect.keep_alive_s == PROBE.keep_alive_s and not (
+        connect.client_id or connect.clean_start or connect.username or connect.will
+    )
 
 
 def answer_bridge(connect: Connect, session: Session, reason_string: ReasonString) -> ReasonString:

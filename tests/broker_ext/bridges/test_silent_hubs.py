@@ -1,5 +1,6 @@
 """A remote broker that sends no CONNACK may lack a feature, or may be down behind a proxy."""
 
+import asyncio
 import logging
 from contextlib import asynccontextmanager
 
@@ -7,11 +8,21 @@ import pytest
 from amqtt.broker import Broker as Amqtt
 
 from broker_ext.config.sinks import sinks_settings
+from broker_ext.connections.dialling_bridge import PROBE
 from broker_ext.sinks.bridge import LACKS_MQTT_5
-from broker_ext.wire import Connack, Reason
-from tests.broker_ext.bridges.steps import Scripted, bridge, connected, gateway, patterns, publish
+from broker_ext.wire import Connack, Reason, encode
+from tests.broker_ext.bridges.steps import (
+    Scripted,
+    bridge,
+    connected,
+    events,
+    gateway,
+    patterns,
+    publish,
+)
 from tests.broker_ext.sinks.steps import sink
 from tests.support.amqtt_broker import ANONYMOUS
+from tests.support.certificates import make_certificate
 from tests.support.mqtt import running
 from tests.support.waiting import until
 
@@ -40,9 +51,9 @@ async def answer(remote, connack):
 
 
 @asynccontextmanager
-async def plain_amqtt():
+async def plain_amqtt(**more):
     hub = Scripted()
-    listener = {"type": "tcp", "bind": f"127.0.0.1:{hub.port}"}
+    listener = {"type": "tcp", "bind": f"127.0.0.1:{hub.port}"} | more
     amqtt = Amqtt({"listeners": {"default": listener}, "plugins": ANONYMOUS})
     await amqtt.start()
     try:
@@ -52,18 +63,38 @@ async def plain_amqtt():
 
 
 @pytest.mark.campaign
+@pytest.mark.parametrize("scheme", ["mqtt", "mqtts"])
 @pytest.mark.parametrize("more", [{}, {"username": "site", "state_topic": "online"}])
-async def test_a_bridge_reaches_plain_amqtt(caplog, more):
+async def test_a_bridge_reaches_plain_amqtt_and_uses_one_connection(caplog, tmp_path, scheme, more):
     caplog.set_level(logging.CRITICAL, "amqtt")
     caplog.set_level(logging.WARNING, "amqtt_durable")
-    async with (
-        plain_amqtt() as (hub, amqtt),
-        gateway(hub, *patterns("up/#"), connect_timeout=1, client_id="site", **more) as edge,
-    ):
-        await publish(edge, b"up/heat", b"21", retain=True)
-        await until(lambda: "up/heat" in amqtt.retained_messages)
-        assert list(amqtt.sessions) == ["site"]
+    listener, options = {}, {"connect_timeout": 1, "client_id": "site"} | more
+    if scheme == "mqtts":
+        certfile, keyfile, _ = make_certificate(tmp_path)
+        listener = {"ssl": True, "certfile": certfile, "keyfile": keyfile}
+        options["tls"] = {"ca_file": certfile}
+    async with plain_amqtt(**listener) as (hub, amqtt):
+        options["addresses"] = [f"{scheme}://127.0.0.1:{hub.port}"]
+        async with gateway(hub, *patterns("up/#"), **options) as edge:
+            await publish(edge, b"up/heat", b"21", retain=True)
+            await until(lambda: "up/heat" in amqtt.retained_messages)
+            assert list(amqtt.sessions) == ["site"]
+            await until(lambda: amqtt._servers["default"].conn_count == 1)
+            assert not bridge(edge).version_warning
+            if scheme == "mqtt":  # asyncio cannot answer on a TLS connection that is half closed
+                assert bridge(edge)._adapted[bridge(edge).address].version == 4
     assert "set version: 4" in caplog.text
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("version", [5, 4])
+async def test_plain_amqtt_over_websocket_causes_a_warning_about_the_version(caplog, version):
+    caplog.set_level(logging.CRITICAL, "amqtt")
+    async with plain_amqtt(type="ws") as (hub, _):
+        options = {"addresses": [f"ws://127.0.0.1:{hub.port}"], "connect_timeout": 1}
+        async with gateway(hub, version=version, **options) as edge:
+            await connected(edge)
+            assert ("set version: 4" in bridge(edge).version_warning) == (version == 5)
 
 
 @pytest.mark.main_path
@@ -100,6 +131,46 @@ async def test_server_unavailable_is_no_answer(remote):
         own = await hang_up(remote)
         await answer(remote, UNAVAILABLE)
         assert (await remote.dialled()).hello == own.hello
+
+
+async def test_one_server_unavailable_does_not_end_the_probes(remote):
+    """A proxy answers while its hub is down. The hub returns, and is silent at MQTT 5."""
+    async with gateway(remote):
+        await answer(remote, UNAVAILABLE)
+        await hang_up(remote)
+        assert (await answer(remote, ID_REJECTED)).hello.version == 4
+        await hang_up(remote)
+        assert (await remote.dialled()).hello.version == 4
+
+
+async def test_a_probe_that_finds_the_hub_unavailable_turns_nothing_off(remote):
+    async with gateway(remote):
+        own = await hang_up(remote)
+        await answer(remote, ID_REJECTED)
+        await answer(remote, UNAVAILABLE)
+        assert (await remote.dialled()).hello == own.hello
+
+
+async def test_a_refusal_of_the_probe_s_version_lasts(remote):
+    async with gateway(remote) as edge:
+        await hang_up(remote)
+        await answer(remote, ID_REJECTED)
+        await answer(remote, OLD_VERSION)
+        end = await remote.accept()
+        await connected(edge)
+        end.abort()
+        assert (await remote.dialled()).hello == end.hello
+        assert end.hello.version == 4
+
+
+@pytest.mark.parametrize(("keep_alive_s", "refusals"), [(PROBE.keep_alive_s, 0), (60, 1)])
+async def test_a_hub_reports_a_device_without_a_client_id_but_no_probe(keep_alive_s, refusals):
+    async with running() as hub:
+        reader, writer = await asyncio.open_connection("127.0.0.1", hub.port)
+        writer.write(encode(PROBE._replace(keep_alive_s=keep_alive_s)))
+        assert await reader.read() == ID_REJECTED
+        writer.close()
+        assert len(events(hub, "refused")) == refusals
 
 
 async def test_a_hub_that_closes_connections_while_it_is_unavailable_keeps_mqtt_5(caplog):
