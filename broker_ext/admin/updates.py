@@ -5,7 +5,7 @@ All open dashboards share one poll of the broker. Nothing is polled while none i
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 from functools import partial
 from typing import Any, Final
 
@@ -50,7 +50,7 @@ class Updates:
         self._polling: asyncio.Task[None] | None = None
         self._is_over = False
 
-    async def stream(self) -> AsyncIterator[dict[str, Any]]:
+    async def stream(self) -> AsyncGenerator[dict[str, Any]]:
         """Yield the whole state first, and then the parts that changed."""
         sent: dict[str, Any] = {}
         if self._polling is not None and self._polling.done():

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import wraps
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from broker_ext.admin.all_shards.link import SocketLink
 from broker_ext.admin.all_shards.shard_set import Result, ShardSet
@@ -85,6 +85,13 @@ class MergedOperations:
         from broker_ext.admin.all_shards.metrics import ShardScrapes  # noqa: PLC0415 - only a server needs it
 
         return ShardScrapes(self._shards, self._links, self._restarts)
+
+    def watch(self, _body: bytes, _caller: Caller, /) -> NoReturn:
+        raise OperationRefused(
+            421,
+            "with shards, watch one shard, which sees the messages of all: "
+            "run `amqtt-durable subscribe FILTER --data DATA/shard-0`",
+        )
 
     async def answer(self, name: str, body: bytes, caller: Caller) -> tuple[int, dict[str, Any]]:
         try:

@@ -16,7 +16,7 @@ export const hasSessions = (state) => Boolean(state.at_ms) && !isStandby(state);
 const VIEWS = [
   { title: "Overview", ids: ["overview", "hour", "shards", "problems", "publishers"], has: () => true },
   { title: "Sessions", ids: ["sessions", "groups"], has: hasSessions },
-  { title: "Messages", ids: ["messages", "retained", "publish", "message"], has: hasSessions },
+  { title: "Messages", ids: ["messages", "retained", "live", "publish", "message"], has: hasSessions },
   { title: "Delivery", ids: ["delivery", "handlers", "sinks", "losses", "letters"], has: hasSessions },
   { title: "Events", ids: ["events"], has: (state) => state.at_ms },
   { title: "Users", ids: ["users"], has: (state) => state.at_ms },

@@ -8,24 +8,30 @@ import { html } from "./markup.js";
 
 const SHOWN_BYTES = 64000;
 
+export const bytesOf = (base64) => Uint8Array.from(atob(base64), (character) => character.charCodeAt(0));
+
 /** Return bytes as text if they are UTF-8, and else in hexadecimal. */
-function readable(bytes, isCut) {
+export function readable(bytes, isCut) {
   try {
-    return { kind: "UTF-8", text: new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes, { stream: isCut }) };
+    return { isBinary: false, text: new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes, { stream: isCut }) };
   } catch {
-    return { kind: "binary, in hexadecimal", text: Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join(" ") };
+    return { isBinary: true, text: Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join(" ") };
   }
 }
 
-function Content({ topic, qos, payload = "", payload_bytes = 0 }) {
-  const bytes = Uint8Array.from(atob(payload).slice(0, SHOWN_BYTES), (character) => character.charCodeAt(0));
+function Content({ topic, qos, bytes: loaded, payload_bytes = 0 }) {
+  const bytes = loaded.subarray(0, SHOWN_BYTES);
   const isCut = bytes.length < payload_bytes;
-  const { kind, text } = readable(bytes, isCut);
+  const { isBinary, text } = readable(bytes, isCut);
   return html`
     <p class="brief"><strong>${topic}</strong></p>
-    <p class="soft">QoS ${qos}, ${size(payload_bytes)}, ${kind}${isCut && `; the first ${size(bytes.length)} are shown`}</p>
+    <p class="soft">QoS ${qos}, ${size(payload_bytes)}, ${isBinary ? "binary, in hexadecimal" : "UTF-8"}${isCut && `; the first ${size(bytes.length)} are shown`}</p>
     <pre>${text}</pre>`;
 }
+
+const Head = () => html`<form method="dialog" class="head"><h2>Payload</h2><button class="plain" aria-label="Close">×</button></form>`;
+
+const Opener = ({ content }) => html`<button class="plain" onClick=${() => popUp("Payload", content(), "payload")}>Payload</button>`;
 
 function Viewer({ operation, requests }) {
   const [place, setPlace] = useState(0);
@@ -34,14 +40,14 @@ function Viewer({ operation, requests }) {
     let isWanted = true;
     setShown(null);
     ask(operation, requests[place])
-      .then((message) => html`<${Content} ...${message} />`, (error) => html`<p role="status">${error.message}</p>`)
+      .then((message) => html`<${Content} ...${message} bytes=${bytesOf(message.payload ?? "")} />`, (error) => html`<p role="status">${error.message}</p>`)
       .then((content) => isWanted && setShown(content));
     return () => { isWanted = false; };
   }, [place]);
   // `disabled` would take the keyboard's focus away
   const step = (label, to) => html`<button aria-disabled=${!requests[to]} onClick=${() => requests[to] && setPlace(to)}>${label}</button>`;
   return html`
-    <form method="dialog" class="head"><h2>Payload</h2><button class="plain" aria-label="Close">×</button></form>
+    <${Head} />
     <div>${shown}</div>
     ${requests.length > 1 && html`
       <menu>
@@ -53,8 +59,10 @@ function Viewer({ operation, requests }) {
 
 /** operation: The admin operation that returns a message with its payload.
     requests: The operation's arguments for each message, oldest first. An open dialog ignores later changes. */
-export const Payload = ({ operation, requests }) => html`
-  <button class="plain" onClick=${() => popUp("Payload", html`<${Viewer} operation=${operation} requests=${requests} />`, "payload")}>Payload</button>`;
+export const Payload = ({ operation, requests }) => html`<${Opener} content=${() => html`<${Viewer} operation=${operation} requests=${requests} />`} />`;
+
+/** For a message whose `bytes` the page has already. */
+export const LoadedPayload = (message) => html`<${Opener} content=${() => html`<${Head} /><${Content} ...${message} />`} />`;
 
 /** shard: The shard whose history has the offsets, if there are shards. */
 export const StoredPayload = ({ offsets, shard }) => html`<${Payload} operation="message_show" requests=${offsets.map((offset) => ({ offset, shard }))} />`;

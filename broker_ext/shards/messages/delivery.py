@@ -136,7 +136,7 @@ class LogDelivery:
 
     def _interest_in(self, topic: bytes) -> _Interest:
         assignments = self._table.matching(topic)
-        has_filter = self._router.has_filter_for(topic)
+        has_filter = self._router.is_wanted(topic)
         interest = (has_filter, assignments) if has_filter or assignments else _NO_INTEREST
         self._interests.keep(topic, interest, len(topic))
         return interest
@@ -163,7 +163,7 @@ class LogDelivery:
                 expires_ms = expiry_ms(date_ms, self._committer)
                 value = Entry(0, topic, payload, 0, 0, origin, expires_ms, properties)
                 self._router.retained.preview(value)
-            if not flags & ONLY_RETAINED and self._router.has_filter_for(topic):
+            if not flags & ONLY_RETAINED and self._router.is_wanted(topic):
                 self._publish_copy(b"", message)
             for name, group in list(self._groups.items()) if are_own else ():
                 if group.members and matches(unshared(name), topic):

@@ -35,7 +35,7 @@ def test_help_has_no_truncation_or_escape_codes(command: list[str], columns: int
     assert "…" not in told.output
     if columns == 80:
         words = " ".join(told.output.split()).replace("- ", "-")
-        assert "..." not in re.sub(r"[{[](ID|ARGS|HOST|USER)[]}][.]{3}", "", told.output)
+        assert "..." not in re.sub(r"[{[](ID|ARGS|HOST|USER|FILTER)[]}][.]{3}", "", told.output)
         assert ("--data" in told.output) == ("default: amqtt-durable-data" in words)
         assert ("--data" in words) == ("--config " in words) or command == ["import-mosquitto"]
 

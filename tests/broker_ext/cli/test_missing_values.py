@@ -138,7 +138,7 @@ COMMANDS = [
 ]
 HARMLESS_COMMANDS = {
     *("demo", "docs", "reload", "top", "health", "problems", "events", "history", "figures"),
-    *("sessions", "session", "groups", "trace", "replay"),
+    *("sessions", "session", "groups", "trace", "replay", "subscribe"),
     *("outbox backlog", "outbox dead-letters", "outbox show", "outbox audit", "outbox parked"),
 }
 
