@@ -1,4 +1,4 @@
-"""Decides which sink or bridge gets each stored backlog at a start, and moves the records.
+"""Decides which sink or bridge gets each stored backlog at a start. This module does no I/O.
 
 A *destination* is a sink or a bridge, and its *account* includes its address. A configured
 destination can claim a backlog in three ways:
@@ -7,13 +7,15 @@ destination can claim a backlog in three ways:
 - *Undo:* it has a name and an account that the backlog has had together, within the last week.
 - *Edit:* it has the name that the backlog had in the last run.
 
-The strongest claim wins, and a tie moves nothing. A backlog that loses its name first moves to a
-*spare name*, where it stays parked unless a claim has won it. Nobody configures a spare name by
-accident, so any account may take over under that name.
+An undo or an edit changes the backlog's account, and so does not count while that account may still
+want the backlog. The strongest claim wins, and a tie moves nothing.
+
+A backlog that loses its name first moves to a *spare name*, where it stays parked unless a claim
+has won it. Nobody configures a spare name by accident, so any account may take over under that
+name. ``history.backlog_moves`` applies the plan.
 """
 
 import hashlib
-import logging
 import os
 import re
 from collections.abc import Callable, Container, Iterable, Mapping
@@ -22,16 +24,15 @@ from itertools import chain, count, product
 from typing import Final, NamedTuple
 
 from broker_ext.history.followers import UNUSED_S
-from broker_ext.history.parked import create_record
-from broker_ext.routing.router import Router
-from storage.api import Advance, CloseBacklog, Detach, Discard, Op, Snapshot, Subscribe
-from storage.api.reports import PARKED_IN, PARKED_OUT
+from storage.topics.filters import overlap
 
 SPARE: Final = ".former"
 _SPARE_ENDING: Final = re.compile(rf"({re.escape(SPARE)}(-[0-9]+)?)+\Z")
 SALT_BYTES: Final = 16
 ROUNDS: Final = 10_000
 """Slows the guessing of a password from its digest, and costs a start a few milliseconds."""
+PROFILES_MAX: Final = 20
+"""How many edits can be undone. Each costs a start one digest, and each reloaded token is one."""
 
 
 class DestinationProfile(NamedTuple):
@@ -55,6 +56,11 @@ class DestinationProfile(NamedTuple):
     start: str | int = "head"
     until_ms: int = 0
 
+    @property
+    def filters(self) -> set[bytes]:
+        """The local topic filters: a bridge's pattern follows its local prefix."""
+        return {"".join((*one[2:3], one[0])).encode() for one in self.patterns}
+
 
 class StoredBacklog(NamedTuple):
     """The destinations that a backlog has had.
@@ -70,7 +76,7 @@ class StoredBacklog(NamedTuple):
         """Return what a later start can undo, if the backlog loses its latest profile now."""
         latest = self.latest._replace(until_ms=now_ms)
         others = (one for one in self.earlier if one._replace(until_ms=now_ms) != latest)
-        return *recent(others, now_ms), latest
+        return recent([*others, latest], now_ms)
 
 
 class RenamePlan(NamedTuple):
@@ -89,20 +95,20 @@ class _Evidence(NamedTuple):
 
     has_client_id: bool
     has_patterns: bool
+    """The destination has every pattern that the backlog had, and perhaps more."""
     has_account: bool
     is_mutual: bool
     """The name is unchanged, or two names are swapped. No earlier profile overrides that."""
     is_undo: bool
-    is_same_name: bool
-    has_default_id: bool
     common_patterns: int
-    is_last_run: bool
+    has_no_other_pattern: bool
     until_ms: int
 
 
 def recent(profiles: Iterable[DestinationProfile], now_ms: int) -> tuple[DestinationProfile, ...]:
     """Return the earlier profiles to which a backlog can still return."""
-    return tuple(one for one in profiles if now_ms - one.until_ms <= UNUSED_S * 1000)
+    young = tuple(one for one in profiles if now_ms - one.until_ms <= UNUSED_S * 1000)
+    return young[-PROFILES_MAX:]
 
 
 def salted(secret: bytes, earlier: bytes = b"") -> bytes:
@@ -124,6 +130,18 @@ def plan_renames(
     returning = {name for name in now if name in stored and stored[name].is_removed}
     adopted = set(filter(is_spare, returning))
     at_home = {name for name in now if name in stored and has_account(stored[name].latest, name)}
+
+    def is_contested(old: str, new: str, claim: _Evidence) -> bool:
+        """Return whether a claim would take a backlog from an account that still wants it."""
+        latest = stored[old].latest
+        if has_account(latest, new):
+            return False
+        if claim.has_account:  # an undo, while the name and the account may be unchanged
+            return old in at_home and not latest.patterns <= now[new].patterns
+        # an edit, while another name may have got the account for the same topics
+        heirs = (now[one] for one in now.keys() - at_home if has_account(latest, one))
+        return any(overlap(*two) for one in heirs for two in product(latest.filters, one.filters))
+
     # The replacement of a removed destination gets the former name, and delivers both backlogs.
     merges = {
         (old, new)
@@ -136,6 +154,7 @@ def plan_renames(
         (old, new): claim
         for old, new in product(stored.keys() - adopted - {new for _, new in merges}, now)
         if (claim := _claim(old, now[new], stored, now, has_account))
+        and not is_contested(old, new, claim)
     }
     pairs: dict[str, str] = {}
     while best := next((one for one in claims if _beats_rivals(one, claims)), None):
@@ -174,14 +193,12 @@ def _claim(
             )
             claim = _Evidence(
                 has_client_id=is_own and has_client_id,
-                has_patterns=was.patterns == new.patterns,
+                has_patterns=was.patterns <= new.patterns,
                 has_account=is_own,
                 is_mutual=is_last_run and is_mutual,
                 is_undo=was.name == new.name,
-                is_same_name=old == new.name,
-                has_default_id=has_default_id,
                 common_patterns=len(was.patterns & new.patterns),
-                is_last_run=is_last_run,
+                has_no_other_pattern=was.patterns == new.patterns,
                 until_ms=was.until_ms,
             )
             claims.append(claim)
@@ -212,95 +229,3 @@ def is_spare(name: str) -> bool:
 def original_name(name: str) -> str:
     """Return a name without the endings that ``spare_name`` has added."""
     return _SPARE_ENDING.sub("", name)
-
-
-def log_takeover(log: logging.Logger, kind: str, old: str, new: str) -> None:
-    """Log a rename as a warning, which a program shows without any setup of logging."""
-    log.warning("%s %r takes over the backlog of %r", kind, new, old)
-
-
-def log_displacement(log: logging.Logger, kind: str, name: str, spare: str) -> None:
-    """Log that a backlog stays parked under a spare name."""
-    log.warning(
-        "%s %r may not be the same destination as the former %s of that name, whose "
-        "backlog and dead letters are now kept as %r; to deliver them, give a %s that name",
-        *(kind, name, kind, spare, kind),
-    )
-
-
-async def record_moves(router: Router, old_id: bytes, new_id: bytes) -> list[Op]:
-    """Return the operations that move a record and its parked messages to another name.
-
-    Submit them together, before the destination starts. The list is empty if there is no record, or
-    if a record of the new name cannot take over the backlog. Raises StoreError.
-    """
-    store = router.committer.store
-    sources = {
-        suffix: source
-        for suffix in (b"", PARKED_OUT, PARKED_IN)
-        if (source := await store.snapshot(old_id + suffix)) is not None
-    }
-    earlier = await store.snapshot(new_id)
-    if earlier is not None and earlier.subscriptions:
-        return _merge(router, sources[b""], earlier) if sources.keys() == {b""} else []
-    ops: list[Op] = []
-    for suffix, source in sources.items():
-        ops += await _move(router, source, new_id + suffix, is_parked=bool(suffix))
-    return ops
-
-
-async def _move(router: Router, source: Snapshot, new_id: bytes, *, is_parked: bool) -> list[Op]:
-    """Each filter keeps its number of subscribers, so the router need not know."""
-    record, committer = source.consumer, router.committer
-    user = new_id if record.user == record.client_id else record.user
-    # With an expiry, the destination still counts as new if this start is interrupted.
-    target = (await create_record(router, new_id, user, record.login)).consumer
-    # A session keeps its expiry, which tells the bridge that retained changes were not tracked.
-    expiry_s = UNUSED_S if is_parked else record.expiry_s
-    new = target.id, target.incarnation
-    ops: list[Op] = [
-        Subscribe(*new, source.subscriptions, exact=True, cursor=record.cursor),
-        Advance(
-            *new,
-            claims=source.claims,
-            held=list(source.copies.items()),
-            received=list(source.inbound),
-            next_packet_id=record.next_packet_id,
-        ),
-        Detach(*new, committer.clock.now_ms(), expiry_s, qos0_after=record.qos0_after),
-        *_deletion(source, committer.last),
-    ]
-    if record.dropped is not None:
-        ops.append(CloseBacklog(target.id, record.dropped.last_offset(committer.last)))
-    return ops
-
-
-def _merge(router: Router, source: Snapshot, target: Snapshot) -> list[Op]:
-    """Give a backlog to a removed destination that is restored, and is at least as far behind."""
-    in_flight = (offset - 1 for claim in source.claims for offset in claim.unacknowledged())
-    position = min([source.consumer.cursor, *in_flight])
-    if source.copies or position < target.consumer.cursor:
-        return []
-    queueing = tuple(
-        one._replace(from_offset=max(one.from_offset, position))
-        for one in source.subscriptions
-        if one.qos
-    )
-    own = {one.filter for one in target.subscriptions if one.qos}
-    for topic_filter in own.intersection(one.filter for one in queueing):
-        router.count(topic_filter, -1)
-    new, committer = (target.consumer.id, target.consumer.incarnation), router.committer
-    released = [one for one in target.inbound if one not in source.inbound]
-    return [
-        Subscribe(*new, queueing),
-        Advance(*new, received=list(source.inbound), released=released),
-        Detach(*new, committer.clock.now_ms(), source.consumer.expiry_s),
-        *_deletion(source, committer.last),
-    ]
-
-
-def _deletion(source: Snapshot, last: int) -> tuple[Op, Op]:
-    """Empty a record before it is deleted, so that the deletion causes no receipts."""
-    old = source.consumer.id, source.consumer.incarnation
-    emptied = Advance(*old, cursor=last, settled=[claim.number for claim in source.claims])
-    return emptied, Discard(*old, through=last)

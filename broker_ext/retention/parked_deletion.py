@@ -2,7 +2,7 @@
 
 import asyncio
 
-from broker_ext.retention.parked_search import ParkedBacklog
+from broker_ext.retention.parked_advice import ParkedBacklog
 from storage.api import Cause, Discard, LostBacklog, Op, RecordLoss
 from storage.api.outbox import ClaimNext, Credential, Failure, Settle
 from storage.commit.committer import Committer

@@ -10,83 +10,22 @@ The store alone tells which backlogs are parked, so commands can also do this wi
 from collections.abc import Container, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, Literal, NamedTuple
+from typing import Final
 
 from broker_ext.config.bridges import BRIDGE_PREFIX
+from broker_ext.history.backlog_moves import stored_names
 from broker_ext.history.followers import records_of
 from broker_ext.history.parked import parked_filters, parked_name
 from broker_ext.history.reader import Reader
-from broker_ext.history.renames import SPARE, is_spare
+from broker_ext.history.renames import spare_name
 from broker_ext.metrics.events import text_of
-from broker_ext.system.commands import command
+from broker_ext.retention.parked_advice import ParkedBacklog
 from storage.api import SINK_PREFIX, Snapshot
 from storage.api.errors import RecordDamaged
 from storage.commit.committer import Committer
 
 RECOUNT_MS: Final = 600_000
 """How long a count is reused at most. Nothing else shows that a parked message has become stale."""
-
-
-class ParkedBacklog(NamedTuple):
-    """The backlog of a removed sink or bridge, or the messages that no pattern of a bridge matches.
-
-    name: the name of the sink or bridge.
-    messages: how many messages are queued, also in the outbox.
-    patterns: the removed patterns of a bridge that match these messages.
-    is_configured: whether the bridge is still configured.
-    """
-
-    kind: Literal["sink", "bridge"]
-    name: str
-    messages: int
-    snapshot: Snapshot
-    patterns: Sequence[str] = ()
-    is_configured: bool = False
-
-    @property
-    def is_removed(self) -> bool:
-        """Whether this is the own backlog of a sink or bridge that is no longer configured."""
-        return parked_name(self.snapshot.consumer.client_id) is None
-
-    @property
-    def deadline_ms(self) -> int:
-        return self.snapshot.consumer.deadline_ms or 0
-
-    @property
-    def filters(self) -> list[bytes]:
-        """The filters for which the record stores messages."""
-        return [one.filter for one in self.snapshot.subscriptions if one.qos]
-
-    @property
-    def advice(self) -> str:
-        """Why the messages are parked, and the cure."""
-        filters = ", ".join(map(repr, self.patterns))
-        if (parked := parked_name(self.snapshot.consumer.client_id)) is None:
-            cure = (
-                f"The {self.kind} is no longer configured, but still queues new messages. To "
-                f"deliver them, configure it under the name {self.name!r} again, and restart. "
-                f"If a new {self.kind} with the same address and credentials has replaced it, "
-                f"change only that {self.kind}'s name, which repeats what the new name has "
-                "delivered meanwhile."
-            )
-            if not is_spare(self.name):
-                cure += (
-                    " If the address or a credential, such as a token, has changed, that restart "
-                    f"may only move the messages to the name {self.name + SPARE!r}. Then configure "
-                    "that name, under which any account gets them, and restart again."
-                )
-        elif not self.is_configured:
-            cure = (
-                "The bridge is no longer configured. To deliver them, configure it under the name "
-                f"{self.name!r} again, with an {parked[1]} pattern for {filters}, and restart."
-            )
-        else:
-            cure = (
-                f"No {parked[1]} pattern of the bridge matches them. To deliver them, restore the "
-                f"pattern for {filters}, and restart."
-            )
-        discard = command("outbox", "discard", f"--{self.kind}", self.name)
-        return f"{cure} To delete them now, run {discard}."
 
 
 @dataclass(slots=True)
@@ -138,11 +77,13 @@ class ParkedSearch:
             return ParkedBacklog("bridge", parked[0], messages, snapshot, patterns, is_configured)
         if client_id.startswith(BRIDGE_PREFIX):
             name = text_of(client_id.removeprefix(BRIDGE_PREFIX))
-            return ParkedBacklog("bridge", name, messages, snapshot)
+            spare = spare_name(name, await stored_names(self._store, BRIDGE_PREFIX))
+            return ParkedBacklog("bridge", name, messages, snapshot, spare=spare)
         queue = client_id.removeprefix(SINK_PREFIX)
         queues = await self._store.outbox.backlog()
         messages += sum(one.waiting for one in queues if one.queue == queue)
-        return ParkedBacklog("sink", text_of(queue), messages, snapshot)
+        spare = spare_name(text_of(queue), await stored_names(self._store, SINK_PREFIX))
+        return ParkedBacklog("sink", text_of(queue), messages, snapshot, spare=spare)
 
     async def _has_changed(self, count: _HistoryCount, snapshot: Snapshot) -> bool:
         """Return whether a count is outdated. The snapshot shows what a limit has deleted."""

@@ -1,5 +1,6 @@
 """The address and the account decide whether a bridge is renamed."""
 
+from functools import partial
 from itertools import count
 
 import pytest
@@ -131,6 +132,7 @@ async def test_an_identity_without_a_digest_still_reveals_a_rename(uplink, monke
         pytest.param("ax1 by2", "bx123 ay123", {"b": 1, "a": 2}, id="swap and edits"),
         pytest.param("ax1 by2", "ay1 bx2", {"a": 1, "b": 2}, id="corrected accounts"),
         pytest.param("ax1 by2", "ay12", {"a.former": 1, "a": 2}, id="a name is taken"),
+        pytest.param("ax1", "bx12 ay1", {"b": 1}, id="a name is passed on"),
     ],
 )
 async def test_each_backlog_stays_with_its_account(uplink, before, after, backlogs):
@@ -143,6 +145,40 @@ async def test_each_backlog_stays_with_its_account(uplink, before, after, backlo
             await edge.restart(bridges=several(uplink.port, after))
             assert await queued(edge, *names) == [backlogs.get(name, 0) for name in names]
             assert (await parked(edge)).keys() == backlogs.keys() - configured
+
+
+async def test_the_client_id_chooses_between_bridges_of_one_account(uplink):
+    def named(**client_ids):
+        each = partial(options, uplink.port, *patterns("t/#"), username="x")
+        return bridges_settings({name: each(client_id=one) for name, one in client_ids.items()})
+
+    async with running(bridges=named(a="first")) as edge:
+        await publish(edge, b"t/1", b"x")
+        await edge.restart(bridges=named(b="second", c="first"))
+        assert await queued(edge, *"abc") == [0, 0, 1]
+
+
+async def test_a_name_that_is_passed_on_is_noticed_behind_a_local_prefix(uplink):
+    def each(user, pattern, prefix):
+        topics = patterns(pattern, local_prefix=prefix, remote_prefix=prefix)
+        return options(uplink.port, *topics, username=user)
+
+    async with running(bridges=bridges_settings({"a": each("x", "t/#", "site/")})) as edge:
+        await publish(edge, b"site/t/1", b"x")
+        edited = {"a": each("y", "t/#", "site/"), "b": each("x", "site/t/+", "")}
+        await edge.restart(bridges=bridges_settings(edited))
+        assert await queued(edge, "a", "b") == [0, 1]
+
+
+async def test_the_printed_cure_names_the_backlog_s_own_spare_name(uplink):
+    async with running(bridges=several(uplink.port, "ax1")) as edge:
+        for step in "", "ay2", "":
+            await edge.restart(bridges=several(uplink.port, step))
+        await publish(edge, b"2/t", b"for y")
+        (row,) = await outbox_parked(edge.core)
+        assert "to the name 'a.former-2'" in row["advice"]
+        await edge.restart(bridges=several(uplink.port, "az2"))
+        assert await parked(edge) == {"a.former-2": 1}
 
 
 async def test_the_next_start_completes_an_interrupted_swap(uplink, disk):

@@ -9,6 +9,7 @@ import pytest
 from broker_ext.admin.outbox import outbox_reissue
 from broker_ext.admin.parked import outbox_discard, outbox_parked
 from broker_ext.config.sinks import BridgeSettings, WebhookSettings
+from broker_ext.history.renames import PROFILES_MAX
 from broker_ext.metrics.problem_kinds import ProblemKind
 from broker_ext.sinks.renaming import IDENTITIES
 from storage.api import SINK_PREFIX, DropState
@@ -169,6 +170,7 @@ async def test_a_bridge_sink_follows_its_address_and_account(change, follows):
     [
         pytest.param("ax1 bx2", "dx2 cx13", {"c": 1, "d": 2}, id="filters choose"),
         pytest.param("ax1", "bx1 cx1", {"a": 1}, id="two heirs"),
+        pytest.param("ax1", "bx1 cx12", {"b": 1}, id="the same filters choose"),
         pytest.param("ax1 bx1", "cx1", {"a": 1, "b": 1}, id="two formers"),
         pytest.param("ax1 bx1", "ax1 cx1", {"a": 1, "c": 1}, id="one twin renamed"),
         pytest.param("ax1", "ax12 bx3", {"a": 1}, id="a second sink"),
@@ -179,6 +181,8 @@ async def test_a_bridge_sink_follows_its_address_and_account(change, follows):
         pytest.param("ax1 by2", "ay1", {"a": 1, "b": 2}, id="corrected URL and a removal"),
         pytest.param("ax1 by2", "ay2", {"a.former": 1, "a": 2}, id="a name is taken"),
         pytest.param("ax1", "ay1 bx1 cx1", {"a.former": 1}, id="a name is taken, two heirs"),
+        pytest.param("ax1", "bx12 ay1", {"b": 1}, id="a name is passed on"),
+        pytest.param("ax1", "ay1 bx2", {"a": 1}, id="a corrected URL, and the wrong one is reused"),
     ],
 )
 async def test_each_backlog_stays_with_its_account(endpoint, before, after, backlogs):
@@ -197,6 +201,63 @@ async def test_each_backlog_stays_with_its_account(endpoint, before, after, back
             await broker.restart(sinks=sinks(after))
             assert await queued(broker, *names) == [backlogs.get(name, 0) for name in names]
             assert (await parked(broker)).keys() == backlogs.keys() - configured
+
+
+@pytest.mark.parametrize("filters", [["t/#", "u/#"], ["t/+"]], ids=["added", "narrowed"])
+@pytest.mark.parametrize("heir_exists", [False, True])
+async def test_a_name_that_is_passed_on_takes_no_backlog_along(endpoint, filters, heir_exists):
+    others = (hook(endpoint, "legacy", "v/#", path="C"),) if heir_exists else ()
+    async with running(sinks=(hook(endpoint, "erp", path="A"), *others)) as broker:
+        await queue(broker, b"for A")
+        await broker.stop()
+        await endpoint.start()
+        legacy, erp = hook(endpoint, "legacy", *filters, path="A"), hook(endpoint, "erp", path="B")
+        await broker.start(sinks=(legacy, erp))
+        await endpoint.count(1)
+        assert by_path(endpoint) == {"A": [b"for A"]}
+
+
+@pytest.mark.parametrize("filters", [["B/#", "u/#"], ["B/+"], ["u/#"]], ids=str)
+async def test_an_undo_spares_a_sink_whose_name_and_account_are_unchanged(endpoint, filters):
+    first = hook(endpoint, "a", "A/#", path="A")
+    async with running(sinks=(first,)) as broker:
+        for name in "ab":
+            await broker.restart(sinks=(hook(endpoint, name, "B/#", path="B"),))
+        await queue(broker, b"for B", topic=b"B/1")
+        await broker.stop()
+        await endpoint.start()
+        await broker.start(sinks=(first, hook(endpoint, "b", *filters, path="B")))
+        await endpoint.count(1)
+        assert by_path(endpoint) == {"B": [b"for B"]}
+
+
+async def test_the_printed_cure_names_the_backlog_s_own_spare_name(endpoint):
+    async with running(sinks=(hook(endpoint, "erp", "A/#", path="A"),)) as broker:
+        await queue(broker, b"for A", topic=b"A/1")
+        await broker.restart(sinks=())
+        await broker.restart(sinks=(hook(endpoint, "erp", "B/#", path="1B"),))
+        await queue(broker, b"for B", topic=b"B/1")
+        await broker.restart(sinks=())
+        advice = {row["name"]: row["advice"] for row in await outbox_parked(broker.core)}
+        assert "to the name 'erp.former-2'" in advice["erp"]
+        await broker.restart(sinks=(hook(endpoint, "erp", "B/#", path="2B"),))  # a new token
+        await endpoint.start()
+        await broker.restart(sinks=(hook(endpoint, "erp.former-2", "B/#", path="2B"),))
+        await endpoint.count(1)
+        assert by_path(endpoint) == {"B": [b"for B"]}
+
+
+async def test_rotated_tokens_leave_a_limited_number_of_profiles(endpoint, tmp_path):
+    (token := tmp_path / "token").write_text("first")
+    erp = hook(endpoint, "erp", header_files={"Authorization": str(token)})
+    async with running(sinks=(erp,)) as broker:
+        await queue(broker, b"1")
+        for number in range(2 * PROFILES_MAX):
+            token.write_text(str(number))
+            assert broker.core.sinks.reload() == {}
+        await broker.restart(sinks=(replace(erp, name="crm"),))
+        assert await queued(broker, "crm") == [1]
+        assert len((await IDENTITIES.read(broker.store))["crm"].earlier) == PROFILES_MAX
 
 
 async def test_the_next_start_completes_an_interrupted_swap(endpoint, backend):
