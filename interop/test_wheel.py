@@ -47,6 +47,7 @@ RUN_BY = {
     ),
     "cluster": (5, ["tests/broker_ext/cluster/test_manual.py"]),
     "containers": (2, [TUTORIAL, HOSTED]),
+    "delayed": (3, [INLINE]),
     "devices": (2, [PATH]),
     "edits": (
         1,
@@ -83,6 +84,7 @@ RUN_BY = {
     "receiving": (5, [PATH, INLINE, MODEL]),
     "replay": (1, [PATH]),
     "shards": (4, ["tests/broker_ext/shards/test_manual.py"]),
+    "silence": (2, [INLINE]),
     "sleeping": (
         1,
         ["interop/test_sleeping_device.py::test_each_wake_gets_its_command_and_the_retained_flag"],

@@ -30,6 +30,8 @@ SECTIONS: Final = {
         "batches",
         "subscribe",
         "commands",
+        "delayed",
+        "silence",
         "testing",
         "frameworks",
         "sleeping",

@@ -2,6 +2,7 @@
 
 import pytest
 
+from broker_ext.inline.publish_checks import encode_output
 from tests.broker_ext.inline.programs import add, idle
 from tests.broker_ext.shards.in_process import sharded
 
@@ -26,6 +27,14 @@ async def test_only_a_call_that_succeeds_answers_a_client_of_another_shard(
         await idle(shards[0])
         await shards.settle()
         await device.quiet()
+
+
+async def test_a_shard_refuses_a_delay_and_has_nothing_to_cancel(tmp_path):
+    async with sharded(tmp_path) as shards:
+        publisher = shards[0].core.publisher
+        with pytest.raises(ValueError, match="delay cannot be used with shards"):
+            await publisher.publish(encode_output("out", "close", delay=1))
+        assert not await publisher.cancel("a")
 
 
 async def test_a_typed_handler_gets_the_readings_of_another_shard(tmp_path, monkeypatch):

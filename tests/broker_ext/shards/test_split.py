@@ -14,6 +14,7 @@ import pytest
 
 from broker_ext.events.reports import RESTORED_THROUGH
 from broker_ext.history.missing_sessions import MISSING
+from broker_ext.inline.publish_checks import encode_output
 from broker_ext.routing.private_copies import private_filter, private_prefix
 from broker_ext.shards.directory import read_manifest
 from broker_ext.shards.log.states import MEMBERS, POSITION, LogPosition
@@ -490,6 +491,16 @@ async def test_a_damaged_store_and_a_replica_are_refused(old, new, space, key, r
     said = await split(old, 2, new, code=1)
     assert reason in said
     assert f"{old}: " in said
+
+
+async def test_pending_delayed_messages_are_refused_until_they_are_cancelled(old, new):
+    await write_fleet(old)
+    async with alone(old) as broker:
+        await broker.core.publisher.publish(encode_output("cmd", "close", delay="1h", key="a"))
+    assert "it has delayed messages" in await split(old, 2, new, code=1)
+    async with alone(old) as broker:
+        assert await broker.core.publisher.cancel("a")
+    await split(old, 2, new)
 
 
 async def test_an_encrypted_store_needs_its_keys(tmp_path, new):

@@ -10,11 +10,13 @@ import pytest
 
 from storage.api import (
     RETAINED,
+    STATES_PAGE,
     Acquire,
     DelayWill,
     Discard,
     DropState,
     DropWill,
+    PutState,
     Retain,
     StateKind,
     StoreWill,
@@ -157,6 +159,15 @@ async def test_a_will_is_published_and_dropped_in_one_batch(db: Database) -> Non
     assert outcomes == [True]
     assert [entry.topic for entry in await db.history()] == [b"w"]
     assert await db.wills(await db.reopen()) == {}
+
+
+async def test_numbered_states_are_read_in_order_across_pages(db: Database) -> None:
+    kind, numbers = StateKind(b"n/", int), range(250, 251 + STATES_PAGE)
+    neighbours = PutState(b"n", b"\x01"), PutState(b"n0", b"\x01")
+    await db.write(*neighbours, *(kind.put(-n, kind.numbered(n)) for n in reversed(numbers)))
+    await db.write(PutState(kind.numbered(7), b"\xc1"))
+    found = [one async for one in kind.read_numbered(db.store)]
+    assert found == [(7, None), *((n, -n) for n in numbers)]
 
 
 async def test_states_are_kept_by_kind_until_they_are_dropped(db: Database) -> None:

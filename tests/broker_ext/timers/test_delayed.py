@@ -1,0 +1,249 @@
+"""Delayed messages on a manual clock, through crashes and a failing disk."""
+
+import asyncio
+import random
+
+import pytest
+
+from broker_ext import StoreUnavailable
+from broker_ext.inline.publish_checks import encode_output
+from broker_ext.timers.delayed import DELAYED, LOSS_NAME
+from broker_ext.timers.release import SLICE_MESSAGES
+from storage.api import PutState
+from storage.api.generations import later_generation
+from tests.storage import faults
+from tests.support.mqtt import running
+from tests.support.waiting import until
+
+RECOVERY_S = 150
+
+
+async def delay(broker, payload, seconds, topic="cmd/a", *, wait=True, **options):
+    output = encode_output(topic, payload, delay=seconds, **options)
+    await broker.core.publisher.publish(output, wait=wait)
+
+
+async def after(broker, seconds):
+    broker.clock.advance(ms=round(seconds * 1000))
+    await broker.core.release.release_due()
+    await broker.settled()
+
+
+async def restart(broker):
+    await broker.crash_and_restart()
+    broker.core.release.start(RECOVERY_S)
+
+
+def pending(broker, **page):
+    return [one.message.payload for one in broker.core.delayed.pending(**page)]
+
+
+@pytest.fixture
+async def broker(broker):
+    await broker.offline_session(b"logger", b"log/#")
+    return broker
+
+
+@pytest.mark.promise("P22")
+async def test_random_steps_and_crashes_publish_what_a_model_says(durable_broker, seed):
+    broker, rng = durable_broker, random.Random(seed)  # noqa: S311
+    await broker.offline_session(b"valve", b"cmd/#")
+    model, expected, now_s = {}, [], 0
+    for number in range(150):
+        key, move = rng.choice(["a", "b", "c", None]), rng.random()
+        if move < 0.5:
+            seconds = rng.randrange(-2, 20)
+            await delay(broker, number, seconds, key=key)
+            model[key or number] = now_s + seconds, number
+        elif move < 0.65 and key:
+            assert await broker.core.publisher.cancel(key) == (model.pop(key, None) is not None)
+        elif move < 0.7:
+            await restart(broker)
+        else:
+            seconds = rng.randrange(5)
+            now_s += seconds
+            await after(broker, seconds)
+            expected += sorted(one for one in model.values() if one[0] <= now_s)
+            model = {name: one for name, one in model.items() if one[0] > now_s}
+    assert await broker.history() == [b"%d" % number for _, number in expected]
+    assert pending(broker) == [b"%d" % number for _, number in sorted(model.values())]
+    assert len(await broker.store.states_page(DELAYED.prefix)) == len(model)
+
+
+@pytest.mark.promise("P22")
+@pytest.mark.parametrize("qos", [0, 1, 2])
+async def test_a_message_whose_commit_a_crash_prevents_is_sent_only_afterwards(broker, qos):
+    await delay(broker, "close", 60, qos=qos)
+    valve = await broker.subscriber(b"valve", (b"cmd/a", 2), clean=True)
+    broker.store.hang_submit()
+    broker.clock.advance(ms=60_000)
+    releasing = asyncio.create_task(broker.core.release.release_due())
+    await until(lambda: not broker.core.delayed)
+    await valve.quiet()
+    releasing.cancel()
+    await restart(broker)
+    valve = await broker.subscriber(b"valve", (b"cmd/a", 2), clean=True)
+    await after(broker, 0)
+    assert await valve.payloads(1) == [b"close"]
+    await restart(broker)
+    assert pending(broker) == []
+
+
+@pytest.mark.promise("P22")
+async def test_a_cancel_wins_while_the_due_message_waits_for_the_store(broker):
+    await delay(broker, "cancelled", 1, "log/a", key="a")
+    await delay(broker, "kept", 1, "log/a")
+    release, may_go_on = broker.core.release, asyncio.Event()
+    release._wait_for_space = lambda _: may_go_on.wait()
+    releasing = asyncio.create_task(after(broker, 1))
+    await until(release._releasing.locked)
+    assert await broker.core.publisher.cancel("a")
+    may_go_on.set()
+    await releasing
+    assert await broker.history() == [b"kept"]
+
+
+async def test_overdue_messages_keep_their_order_across_slices_and_qos(broker):
+    count = 2 * SLICE_MESSAGES + 5
+    valve = await broker.subscriber(b"valve", b"cmd/a", clean=True)
+    for number in reversed(range(count)):
+        await delay(broker, number, number, qos=int(number % 50 != 7), wait=False)
+    await after(broker, count)
+    received = await valve.payloads(count)
+    assert received == [b"%d" % number for number in range(count)]
+
+
+async def test_expiry_counts_from_the_due_time_and_an_expired_message_is_counted(broker):
+    await delay(broker, "stale", 60, "log/a", expiry=10, retain=True)
+    await delay(broker, "fresh", 60, "log/a", expiry=30)
+    await after(broker, 80)
+    assert await broker.history() == [b"fresh"]
+    assert broker.core.metrics.expired_messages == 1
+    assert broker.core.retained.get(b"log/a") is None
+    (entry,) = await broker.store.fetch([1])
+    assert entry.expires_ms == broker.clock.now_ms() + 10_000
+
+
+async def test_at_a_limit_a_key_can_be_replaced_and_cancelled():
+    async with running(max_delayed_messages=2, max_delayed_bytes=100) as broker:
+        await delay(broker, "x", 60, key="a")
+        assert not broker.core.delayed.is_full
+        with pytest.raises(ValueError, match="max_delayed_bytes"):
+            await delay(broker, "x" * 90, 60, key="b")
+        await delay(broker, "x" * 87, 60, key="b")
+        assert broker.core.delayed.is_full
+        with pytest.raises(ValueError, match="max_delayed_messages"):
+            await delay(broker, "", 60, key="c")
+        with pytest.raises(ValueError, match="max_delayed_bytes"):
+            await delay(broker, "larger", 60, key="a")
+        await delay(broker, "y", 60, key="a")
+        assert await broker.core.publisher.cancel("b")
+        assert pending(broker) == [b"y"]
+        assert broker.core.delayed.bytes == len("cmd/a" + "y" + "a")
+
+
+async def test_a_nearly_full_disk_refuses_delays_but_not_cancels_and_due_messages(broker):
+    await delay(broker, "due", 60, "log/a")
+    await delay(broker, "cancelled", 60, "log/a", key="a")
+    committer = broker.core.committer
+    committer.note_space(is_nearly_full=True)
+    with pytest.raises(StoreUnavailable):
+        await delay(broker, "refused", 60)
+    assert await broker.core.publisher.cancel("a")
+    committer.note_space(is_nearly_full=True)
+    await after(broker, 60)
+    assert await broker.history() == [b"due"]
+
+
+async def test_a_damaged_message_is_listed_as_lost_once(broker):
+    await delay(broker, "damaged", 60)
+    await delay(broker, "intact", 60)
+    await broker.core.committer.apply(PutState(DELAYED.numbered(1), b"\xc1"))
+    await restart(broker)
+    assert broker.core.metrics.dropped_damaged == 1
+    await broker.settled()
+    await restart(broker)
+    assert pending(broker) == [b"intact"]
+    losses = [(one.client_id, one.reason, one.messages) for one in broker.core.losses.recent]
+    assert losses == [(LOSS_NAME, "damaged", 1)]
+
+
+async def test_only_the_first_start_after_a_restore_warns_of_pending_messages(broker, caplog):
+    await delay(broker, "close", 60)
+    await broker.restart()
+    await broker.stop()
+    faults.restore(broker.store.inner, later_generation())
+    await broker.start()
+    await broker.restart()
+    assert caplog.text.count("1 pending delayed message(s) may already have been sent") == 1
+
+
+async def test_pages_continue_after_a_message_that_has_gone(broker):
+    for number in range(4):
+        await delay(broker, number, 60)
+    _, second, *_ = broker.core.delayed.pending()
+    assert await broker.core.publisher.cancel_number(second.number)
+    assert not await broker.core.publisher.cancel_number(second.number)
+    assert pending(broker, after=(second.due_ms, second.number)) == [b"2", b"3"]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"key": "a"},
+        {"delay": "soon"},
+        {"delay": float("nan")},
+        {"delay": float("inf")},
+        {"delay": 1, "key": ""},
+        {"delay": 1, "key": 7},
+        {"delay": 1, "key": "k" * 4097},
+    ],
+)
+def test_a_delay_or_key_that_cannot_work_is_refused(options):
+    with pytest.raises((ValueError, TypeError), match=r"delay|key"):
+        encode_output("cmd/a", "x", **options)
+
+
+# ------------------------------------------------------------------------------- after a start
+
+
+async def test_an_overdue_message_waits_for_a_clean_session_and_delays_no_other(broker):
+    await delay(broker, "close", 10)
+    await delay(broker, "cancelled", 11, key="a")
+    await delay(broker, "retained", 12, "state/a", retain=True)
+    await delay(broker, "logged", 13, "log/a")
+    await restart(broker)
+    await delay(broker, "newer than the start", 14)
+    await after(broker, 20)
+    assert await broker.history() == [b"logged"]
+    assert broker.core.retained.get(b"state/a").payload == b"retained"
+    assert pending(broker) == [b"close", b"cancelled"]
+    assert await broker.core.publisher.cancel("a")
+    await restart(broker)
+    await after(broker, RECOVERY_S - 1)
+    valve = await broker.subscriber(b"valve", b"cmd/+", clean=True)
+    await after(broker, 0)
+    assert await valve.payloads(1) == [b"close"]
+    assert pending(broker) == []
+
+
+async def test_a_waiting_message_precedes_a_later_one_of_its_topic(broker):
+    await delay(broker, "first", 10)
+    await restart(broker)
+    await after(broker, 10)
+    await delay(broker, "second", 0)
+    valve = await broker.subscriber(b"valve", b"cmd/a", clean=True)
+    broker.core.release._filters_seen = broker.core.router.filters_added  # not noticed yet
+    await after(broker, 0)
+    assert await valve.payloads(2) == [b"first", b"second"]
+
+
+async def test_the_wait_for_a_subscriber_ends_with_the_recovery_delay(broker):
+    await delay(broker, "unheard", 10)
+    await restart(broker)
+    await after(broker, RECOVERY_S - 1)
+    assert pending(broker) == [b"unheard"]
+    assert broker.core.release.next_due_ms == broker.clock.now_ms() + 1000
+    await after(broker, 1)
+    assert pending(broker) == []
+    assert broker.core.metrics.published == 1
