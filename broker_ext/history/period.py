@@ -84,6 +84,14 @@ class HistoryPeriod:
                 return arrived_ms(entries[0])
         return self._committer.clock.now_ms()
 
+    async def is_empty(self) -> bool:
+        """Locate the period, and read up to its first message. Returns whether there is none."""
+        await self.locate(None)
+        while not self.is_read:
+            if await self.next_page():
+                return False
+        return True
+
     @property
     def is_read(self) -> bool:
         """Whether no page is left."""

@@ -367,6 +367,65 @@ async def test_the_replay_of_a_gap_ends_its_report(broker, operator, limit):
     assert (set(operator.readings.stored), problems(broker)) == (set(range(60)), {})
 
 
+async def test_a_gap_whose_messages_are_deleted_stops_advising_a_replay(broker, operator):
+    broker.may_lose = True
+    await broker.restart(retain_for_s=3600, max_held_messages=25)
+    await operator.deploy()
+    await broker.restart()
+    await operator.send(range(60), then_ms=2000)
+    await run_retention(broker.core)
+    await operator.deploy()
+    await idle(broker, after_ms=2 * HOUR_MS)
+    await run_retention(broker.core)
+    await operator.follow("replay")
+    await operator.deploy()
+    assert "amqtt-durable replay" not in await operator.report()
+    await operator.follow("problems --dismiss")
+    await operator.deploy()
+    assert problems(broker) == {}
+
+
+async def test_a_late_replay_leaves_the_advice(broker, operator):
+    await operator.send([1])
+    gap = ProgramGap(CLIENT_ID, NEW_STORE, 0, 2, broker.clock.now_ms() - HOUR_MS, filters=(b"s/#",))
+    await operator.deploy()
+    await operator.send([2])
+    broker.core.losses.program_gaps.add(gap)
+    since = iso_date(broker.core.timeline.date_of(broker.clock.now_ms() - 2000))
+    await operator.run("replay", "app", "--since", since, "--partial", *operator.location)
+    assert "amqtt-durable replay" in await operator.report()
+
+
+@pytest.mark.parametrize("limit", [{"max_held_messages": 25}, {"max_age_s": 1}])
+async def test_only_a_further_loss_ends_a_dismissal(broker, operator, limit):
+    async def lose():
+        await operator.send(range(60), then_ms=HOUR_MS)
+        await run_retention(broker.core)
+
+    broker.may_lose = True
+    await broker.restart(retain_for_s=0, **limit)
+    await operator.deploy()
+    await broker.restart()
+    await lose()
+    await operator.follow("problems --dismiss")
+    await broker.restart()
+    await run_retention(broker.core)
+    assert "handler_gap" not in problems(broker)
+    refusal = await operator.run("problems", "--dismiss", "app", *operator.location, code=1)
+    assert "no handler gap" in refusal
+    await lose()
+    assert "handler_gap" in problems(broker)
+
+
+async def test_the_report_of_a_restore_can_be_dismissed(broker, operator):
+    for name in (b"$inline/-x", b"$inline/other"):
+        broker.core.losses.program_gaps.add_other(name, 409, "generation-changed")
+    await operator.follow("problems --dismiss")
+    assert (await operator.report()).count("--dismiss") == 1
+    await operator.follow("problems --dismiss")
+    assert problems(broker) == {}
+
+
 @pytest.mark.parametrize("topic", [b"s/1", b"other"])
 @stores_everything
 async def test_the_replay_for_a_new_store_ends_the_report_even_if_empty(broker, operator, topic):
