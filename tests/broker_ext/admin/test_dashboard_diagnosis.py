@@ -143,3 +143,11 @@ async def test_an_outage_or_an_absent_fleet_comes_before_old_dead_letters(
         await broker.turns(lambda: len(readings.calls) > 20)
         await programs.look(broker, after_ms=10_000)
         await asyncio.to_thread(page.shows, "waits for the end of an outage", ".verdict")
+
+
+async def test_a_handler_gap_names_the_command_that_ends_it(broker, tmp_path, chromium):
+    broker.core.losses.program_gaps.add_other(programs.CLIENT_ID, 409, "generation-changed")
+    async with opened(broker, tmp_path, chromium) as (page, operator):
+        await asyncio.to_thread(page.shows, "problems --dismiss app", "section:has(#problems)")
+        await operator.call("gap_dismiss", client_id="$inline/app")
+        await asyncio.to_thread(page.lacks, "may have missed messages")

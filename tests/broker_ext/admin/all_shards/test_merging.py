@@ -388,3 +388,9 @@ async def test_forget_counts_the_members_of_a_group_on_all_shards(fleet):
     ]
     await fleet.take_down(1)
     assert (await fleet.ask("forget", **request))["missing_shards"] == [1]
+
+
+async def test_a_gap_is_dismissed_on_the_shard_of_the_handlers(fleet):
+    fleet.brokers[0].core.losses.program_gaps.add_other(b"$inline/app", 409, "generation-changed")
+    assert await fleet.ask("gap_dismiss", client_id="$inline/app") == {"dismissed": True}
+    assert (await fleet.ask("problems"))["problems"] == []
