@@ -88,3 +88,4 @@ def test_the_manual_and_its_examples_are_installed():
     assert command("docs", "devices").startswith("# Write a device")
     assert "plugins" in yaml.safe_load(command("docs", "secure.yaml"))
     assert "[Service]" in command("docs", "amqtt-durable.service")
+    assert "EventSource" in command("docs", "irrigation/page.html")

@@ -16,6 +16,7 @@ SETTINGS = (
     "NOTIFY_SOCKET",
     "WATCHDOG_",
     # the examples, and their servers
+    "BROKER_ATTACH",
     "DATABASE_URL",
     "DJANGO_",
     "GUNICORN_",

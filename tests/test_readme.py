@@ -168,6 +168,7 @@ def test_docs_prints_a_page() -> None:
         ("dashboard", "dashboard"),
         ("handler", "receiving"),
         ("retry", "handlers"),
+        ("sse", "irrigation"),
     ],
 )
 def test_docs_finds_a_page_by_its_usual_name(name, page):
@@ -214,7 +215,8 @@ def test_docs_prints_every_example_that_the_manual_links():
     files = [path for path in linked if not path.is_dir()]
     assert files
     for path in files:
-        assert CliRunner().invoke(app, ["docs", path.name]).output == path.read_text()
+        name = "/".join(path.relative_to(ROOT / "interop").parts[1:])
+        assert CliRunner().invoke(app, ["docs", name]).output == path.read_text()
 
 
 def anchors(page: str) -> set[str]:

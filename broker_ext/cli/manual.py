@@ -34,6 +34,7 @@ SECTIONS: Final = {
         "silence",
         "testing",
         "frameworks",
+        "irrigation",
         "sleeping",
         "users",
         "tokens",
@@ -83,6 +84,7 @@ ALIASES: Final = {
     "clients": "devices",
     "dead-letters": "deadletters",
     "durability": "guarantees",
+    "example": "irrigation",
     "handler": "receiving",
     "history": "followers",
     "limitations": "guarantees",
@@ -102,6 +104,8 @@ ALIASES: Final = {
     "security": "logins",
     "sessions": "mqtt",
     "sinks": "webhooks",
+    "sqlalchemy": "irrigation",
+    "sse": "irrigation",
     "systemd": "production",
 }
 """Other names of pages, which readers try first."""
@@ -181,13 +185,14 @@ def _changelog() -> Path:
 
 
 def _examples() -> dict[str, Path]:
-    """Return the example files by name.
+    """Return the example files by name. An example of several files has names such as ``a/b.py``.
 
     They are beside the pages in a wheel, and in ``interop`` in a checkout.
     """
     root = _DOCS if (_DOCS / "examples").is_dir() else _DOCS.parents[1] / "interop"
-    found = sorted([*root.glob("examples/*"), *root.glob("deploy/*")])
-    return {path.name: path for path in found if path.is_file()}
+    patterns = ("examples/*", "examples/[a-z]*/*", "deploy/*")
+    found = sorted(path for one in patterns for path in root.glob(one) if path.is_file())
+    return {"/".join(path.relative_to(root).parts[1:]): path for path in found}
 
 
 def _summary(text: str) -> str:

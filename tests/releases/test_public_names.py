@@ -34,7 +34,7 @@ def test_mypy_rejects_a_misspelt_import(tmp_path):
 
 
 def test_the_examples_and_the_manual_import_only_public_names():
-    files = [*ROOT.glob("interop/examples/*.py"), *ROOT.glob("broker_ext/docs/*.md")]
+    files = [*ROOT.glob("interop/examples/**/*.py"), *ROOT.glob("broker_ext/docs/*.md")]
     pattern = re.compile(r"^ *from ((?:broker_ext|storage)\S*) import (.+)", re.MULTILINE)
     imports = [found for file in files for found in pattern.findall(file.read_text("utf-8"))]
     assert imports
