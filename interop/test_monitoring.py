@@ -31,7 +31,7 @@ from tests.broker_ext.admin.dashboard import Page, link_to
 from tests.broker_ext.admin.fake_cluster import OWNER, FakeCluster
 from tests.broker_ext.admin.steps import park
 from tests.broker_ext.attach.programs import Host
-from tests.broker_ext.bridges.steps import OUT, options
+from tests.broker_ext.bridges.steps import OUT, bridge, bridged, connected, options
 from tests.broker_ext.inline.conftest import data_directory
 from tests.storage.harness import OnDisk
 from tests.support.cases import nightly_except
@@ -85,6 +85,7 @@ CHECKS = {
     "sessions": ("HealthCheckWarns", "90% of max_messages|max_messages is at 9 of 10"),
     "sinks": ("SinkDown", "cannot deliver|erp has 1 queued: failing"),
     "qos0": ("HealthCheckWarns", "erp has dropped 1 QoS 0"),
+    "bridge_version": ("HealthCheckWarns", "set version: 4"),
     "handlers": ("ProgramAbsent", "program.absent|without their program|program is not running"),
     "acl": ("FleetIsShutOut", "fleet denied|ACL denies"),
     "access": ("HealthCheckWarns", "access file cannot be loaded"),
@@ -123,6 +124,9 @@ async def upset_by_traffic(broker, check):
             await until(lambda: broker.core.sinks.sinks[0].trouble)
         case "qos0":
             broker.core.sinks.sinks[0]._drop_qos0(Qos0Drop(1, "HTTP 500"))
+        case "bridge_version":
+            await connected(broker)
+            bridge(broker)._silent_websockets.add(bridge(broker).address)
         case "retained":
             for number in range(9):
                 publisher.publish(b"state/%d" % number, b"1", 0, retain=True)
@@ -146,7 +150,7 @@ async def upset(site, check):
             core.committer.note_space = lambda **_: None
         case "disk":
             site.disk.free = site.disk.total * 0.03
-        case "sessions" | "sinks" | "qos0" | "retained" | "parked":
+        case "sessions" | "sinks" | "qos0" | "bridge_version" | "retained" | "parked":
             await upset_by_traffic(broker, check)
         case "logins":
             core.events.problems.login_check_failed(now_ms)
@@ -179,7 +183,16 @@ async def test_a_check_shows_once_in_each_view(check, tmp_path, monkeypatch, chr
     alert, words = CHECKS[check]
     hook = WebhookSettings(name="erp", filters=("orders",), url=f"http://127.0.0.1:{free_port()}/")
     limits = {"max_messages": 10, "max_retained_messages": 10}
-    async with monitored(tmp_path, monkeypatch, sinks=(hook,), **limits) as site:
+    async with (
+        running() as hub,
+        monitored(
+            tmp_path,
+            monkeypatch,
+            sinks=(hook,),
+            bridges=bridged(hub.port) if check == "bridge_version" else (),
+            **limits,
+        ) as site,
+    ):
         await upset(site, check)
         for line in ("health", "problems", "top --once", "history"):
             text = " ".join((await command(tmp_path, *line.split())).output.split())
