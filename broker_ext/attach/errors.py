@@ -2,19 +2,19 @@
 
 RuntimeError
     BrokerUnavailable
-        RequestNotSent, which is also a StoreUnavailable
+        RequestNotApplied, which is also a StoreUnavailable
 """
 
 from storage.api.errors import StoreUnavailable
 
 
 class BrokerUnavailable(RuntimeError):
-    """The broker of an attached program is not running, has gone, or does not answer for 30 s.
+    """An attached program's broker is absent, cannot write, or does not answer for 30 seconds.
 
     If the exception is also a ``StoreUnavailable``, the call has had no effect. Otherwise the
     broker may have carried out the call, or may still do so.
     """
 
 
-class RequestNotSent(StoreUnavailable, BrokerUnavailable):
-    """The broker has not received a ``publish`` or a ``cancel``."""
+class RequestNotApplied(StoreUnavailable, BrokerUnavailable):
+    """A ``publish`` or a ``cancel`` has not reached the broker, or the store cannot write."""
