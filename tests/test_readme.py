@@ -169,6 +169,9 @@ def test_docs_prints_a_page() -> None:
         ("handler", "receiving"),
         ("retry", "handlers"),
         ("sse", "irrigation"),
+        ("timer", "delayed"),
+        ("delay", "delayed"),
+        ("silence", "silence"),
     ],
 )
 def test_docs_finds_a_page_by_its_usual_name(name, page):

@@ -83,6 +83,7 @@ ALIASES: Final = {
     "checklist": "production",
     "clients": "devices",
     "dead-letters": "deadletters",
+    "delay": "delayed",
     "durability": "guarantees",
     "example": "irrigation",
     "handler": "receiving",
@@ -107,6 +108,8 @@ ALIASES: Final = {
     "sqlalchemy": "irrigation",
     "sse": "irrigation",
     "systemd": "production",
+    "timer": "delayed",
+    "timers": "delayed",
 }
 """Other names of pages, which readers try first."""
 
