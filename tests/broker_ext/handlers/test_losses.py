@@ -319,7 +319,8 @@ async def test_without_a_replay_old_bad_payloads_give_way_to_a_mistyped_filter(
 ):
     async with limited(max_dead_letters=10, retain_for_s=retain_for_s) as broker:
         await program.start(broker)
-        await publish(broker, *["bad"] * 12)
+        for topic in b"s/1", b"s/2":  # too few in a row for topics_rejected
+            await publish(broker, *["bad"] * 6, topic=topic)
         await trim(broker)
         await program.deploy(broker, filters=("typo",))
         await publish(broker, 1, 2)
