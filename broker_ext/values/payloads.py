@@ -1,12 +1,12 @@
 """Encodes the payload that a program publishes, or sends as a command."""
 
-import math
-from collections.abc import Mapping
-from decimal import Decimal
-from numbers import Integral, Real
+from collections.abc import Iterator
+from contextlib import suppress
+from enum import Enum
 from typing import Final
 
-import msgspec
+from broker_ext.values.codecs import to_json, to_undeclared_json
+from broker_ext.values.containers import with_items
 
 JSON: Final = "application/json"
 
@@ -22,30 +22,47 @@ def encode_payload(value: object) -> tuple[bytes, str | None]:
         return bytes(value), None
     if value is None:  # a forgotten ``return`` must not delete a retained message
         raise TypeError('payload must not be None: for an empty payload, pass ""')
-    if isinstance(value, float | Decimal) and not math.isfinite(value):
+    if isinstance(value, Enum) and isinstance(value.value, str):
+        return value.value.encode(), None
+    payload = to_json(value)
+    if payload == b"null" and hasattr(value, "__float__"):
         raise ValueError("payload must be a finite number, because JSON has no NaN or infinity")
-    # msgspec would take a dataclass of pydantic for an ordinary one, and ignore its aliases.
-    return _encode(_convert(value) if _is_model(value) else value), JSON
+    return payload, JSON
 
 
-def _is_model(value: object) -> bool:
-    return hasattr(type(value), "__pydantic_serializer__")
+def undeclared_forms(value: object) -> Iterator[bytes]:
+    """Yield a value as a journal of release 3.0.0 has it, if the value can be in such a journal.
+
+    There, an enum has quotes, a set is unsorted, and a dataclass may lack its aliases.
+    """
+    if not isinstance(value, str | bytes | bytearray | memoryview):
+        with suppress(TypeError, ValueError):
+            yield to_json(value)
+            yield to_undeclared_json(value)
 
 
-def _convert(value: object) -> object:
-    """Replace a value that msgspec does not know, such as a model or a number of NumPy."""
-    if _is_model(value):
-        serializer = type(value).__pydantic_serializer__  # type: ignore[attr-defined]
-        return msgspec.Raw(serializer.to_json(value, by_alias=True))  # as the model reads it
-    if isinstance(value, Integral):
-        return int(value)
-    if isinstance(value, Real):
-        return float(value)
-    if isinstance(value, Mapping):
-        return dict(value)
-    raise TypeError(
-        f"payload must be text, bytes or a value for JSON, which {type(value).__name__} is not"
-    )
+def with_sorted_sets(value: object) -> object:
+    """Return an equal value whose JSON is the same in each process.
+
+    The libraries could sort only together with the keys of dicts, whose order the program chooses.
+    """
+    if isinstance(value, set | frozenset) and value:  # a Struct may omit an empty set
+        kind = _SortedSet if isinstance(value, set) else _SortedFrozenSet
+        return kind(map(with_sorted_sets, value))
+    return with_items(value, with_sorted_sets)
 
 
-_encode: Final = msgspec.json.Encoder(enc_hook=_convert, decimal_format="number").encode
+def _place(item: object) -> tuple[float, bytes]:
+    return (item, b"") if isinstance(item, int | float) else (0, to_json(item))
+
+
+class _SortedSet(set[object]):
+    """pydantic applies the declarations of a field only if its value is still a set."""
+
+    def __iter__(self) -> Iterator[object]:
+        return iter(sorted(super().__iter__(), key=_place))
+
+
+class _SortedFrozenSet(frozenset[object]):
+    def __iter__(self) -> Iterator[object]:
+        return iter(sorted(super().__iter__(), key=_place))

@@ -77,6 +77,7 @@ def pydantic():
 @pytest.fixture
 def without_pydantic(monkeypatch):
     monkeypatch.setitem(sys.modules, "pydantic", None)
+    monkeypatch.delitem(sys.modules, "broker_ext.values.pydantic_codec", raising=False)
 
 
 @pytest.mark.usefixtures("without_pydantic")
@@ -122,7 +123,7 @@ def test_a_payload_that_fits(kind, payload, data):
         (Reading, b"{}", "celsius"),
         (Reading, b'{"celsius": "warm"}', "celsius"),
         (Reading, b"\xff\xfe", "not JSON"),
-        (float, b"n/a", "not JSON"),
+        (float, b"n/a", "finite number"),
         (Bounded, b'{"celsius": 91}', "celsius"),
         (Bounded, b'{"celsius": "nan"}', "celsius"),
         (float, b"nan", "."),
