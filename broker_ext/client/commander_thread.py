@@ -69,9 +69,9 @@ class CommanderThread:
 
     def look_up(self, command_ids: Iterable[str]) -> None:
         """Read commands from the journal, and wake the callers whose wait is over."""
-        with self._journal.reading():
-            for command_id in command_ids:
-                status = self._journal.status(command_id)
+        journal, ids = self._journal, list(command_ids)
+        with journal.reading(lambda: [journal.status(one) for one in ids]) as statuses:
+            for command_id, status in zip(ids, statuses, strict=True):
                 if status is None:
                     self.waiters.fail(command_id, KeyError(command_id))
                 else:

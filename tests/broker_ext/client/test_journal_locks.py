@@ -81,6 +81,41 @@ def test_only_a_write_keeps_other_writers_out_even_during_a_copy(journal, writes
             assert answer in other.communicate(b"\n")[0]
 
 
+REWRITER = """
+import sys
+from broker_ext.client.journal_file import JournalFile
+journal = JournalFile(sys.argv[1])
+with journal.transaction(writes=True):
+    journal.db.execute(sys.argv[2])
+journal.db.execute("PRAGMA wal_checkpoint")
+journal.close()
+"""
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [("DELETE FROM session", []), ("UPDATE session SET client_id = 'b' || client_id", ["b"] * 99)],
+)
+def test_a_read_during_a_copy_returns_one_state(journal, change, expected):
+    with journal.transaction(writes=True):
+        journal.db.executemany("INSERT INTO session VALUES (?)", [["a" * 2000]] * 99)
+    journal.db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    journal.db.execute("PRAGMA shrink_memory")
+    changes = [change]
+
+    def query():
+        rows = journal.db.execute("SELECT substr(client_id, 1, 1) FROM session")
+        if changes:
+            copy_folder(journal)
+            subprocess.run(
+                [sys.executable, "-c", REWRITER, journal.path, changes.pop()], check=True
+            )
+        return [first for (first,) in rows]
+
+    with journal.reading(query) as found:
+        assert found == expected
+
+
 def test_a_closed_journal_leaves_no_log_and_no_descriptor(journal):
     journal.close()
     assert not Path(f"{journal.path}-wal").exists()

@@ -75,8 +75,8 @@ def test_the_client_library(tmp_path, port, time):
     assert (one.keepalive, two.keepalive) == (90, 90)
     before_s = wall_s()
     sent = commander.send("lamp", "on", expiry=time)
-    with commander._journal.reading():
-        assert before_s <= commander._journal.first_queued().expires_at - 90 <= wall_s()
+    with commander._journal.reading(commander._journal.first_queued) as queued:
+        assert before_s <= queued.expires_at - 90 <= wall_s()
     with pytest.raises(TimeoutError):
         commander.outcome(sent, "1ms")
     commander.close(timedelta())

@@ -3,6 +3,9 @@
 import dataclasses
 import enum
 import math
+import os
+import subprocess
+import sys
 import threading
 from decimal import Decimal
 from fractions import Fraction
@@ -16,6 +19,7 @@ from broker_ext import DurableBroker
 from broker_ext.client import CommandConflict, Commander
 from broker_ext.testing import BackgroundBroker
 from broker_ext.values.payloads import JSON, encode_payload
+from tests.support.ports import free_port
 
 
 @dataclasses.dataclass
@@ -40,6 +44,11 @@ class Switch(enum.StrEnum):
     ON = "on"
 
 
+class Power(enum.Enum):
+    ON = "on"
+    FULL = 100
+
+
 @pytest.mark.parametrize(
     ("value", "expected"),
     [
@@ -50,6 +59,8 @@ class Switch(enum.StrEnum):
         (Model(celsius=2.5), b'{"celsius":2.5}'),
         (Checked(celsius=2.5), b'{"celsius":2.5}'),
         ([Model(celsius=2.5), None, "ü"], '[{"celsius":2.5},null,"ü"]'.encode()),
+        ([Power.ON], b'["on"]'),
+        (Power.FULL, b"100"),
         (0, b"0"),
         (False, b"false"),
         ([], b"[]"),
@@ -62,7 +73,9 @@ def test_an_object_becomes_json(value, expected):
     assert encode_payload(value) == (expected, JSON)
 
 
-@pytest.mark.parametrize("value", ["on", Switch.ON, b"on", bytearray(b"on"), memoryview(b"on")])
+@pytest.mark.parametrize(
+    "value", ["on", Switch.ON, Power.ON, b"on", bytearray(b"on"), memoryview(b"on")]
+)
 def test_text_and_bytes_stay_as_they_are(value):
     assert encode_payload(value) == (b"on", None)
 
@@ -129,3 +142,45 @@ def test_a_command_keeps_its_content_type_in_the_journal(tmp_path):
         (b'{"celsius":2.5}', JSON),
         (b"on", None),
     ]
+
+
+SETS = """
+import dataclasses, sys, typing, msgspec, pydantic
+from broker_ext.client import Commander
+tags = set("abcdefgh")
+model = pydantic.create_model("M", __config__={"extra": "allow"}, a=frozenset[str], b=typing.Any)
+plain = dataclasses.make_dataclass("P", [("a", set[str]), ("b", pydantic.FiniteFloat)])
+fast = msgspec.defstruct("F", ["a"], frozen=True)
+values = [tags, {"z": [tags], "a": {1, *tags}}, model(a=tags, b=[tags], c=tags), plain(tags, 1)]
+commander = Commander(sys.argv[1], port=int(sys.argv[2]))
+for number, value in enumerate([*values, {fast(frozenset(tags)), fast(1)}]):
+    commander.send("lamp", value, id=number)
+commander.close(timeout=0)
+"""
+
+
+@pytest.mark.thorough
+def test_a_command_with_sets_is_the_same_in_each_process(tmp_path):
+    for seed in "12":
+        command = [sys.executable, "-c", SETS, tmp_path / "j.db", str(free_port())]
+        subprocess.run(command, env=os.environ | {"PYTHONHASHSEED": seed}, check=True)
+
+
+@pytest.mark.parametrize(
+    ("stored", "value"),
+    [
+        (b'"on"', Power.ON),
+        (b"[8,1]", {8, 1}),
+        (b'[{"value":2.5}]', [Checked(celsius=2.5)]),
+        (b'{"z":1,"a":2}', {"z": 1, "a": 2}),
+    ],
+)
+def test_a_command_that_release_3_0_0_has_stored_can_be_repeated(tmp_path, stored, value):
+    commander = Commander(tmp_path / "j.db", port=free_port())
+    try:
+        commander.send("lamp", stored, id=1)
+        commander.send("lamp", value, id=1)
+        with pytest.raises(CommandConflict):
+            commander.send("lamp", "on", id=1)
+    finally:
+        commander.close(timeout=0)
