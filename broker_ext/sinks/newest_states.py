@@ -8,7 +8,8 @@ So a key is *guarded* while the outbox may have such a state, and the newest sta
 is also written to the store, as its *copy*. Other keys cost no write.
 
 Messages also leave the outbox by expiry, by limits and by an operator's command. To notice all of
-these, ``sweep`` reads the outbox, and ends the guards that no message needs.
+these, ``sweep`` reads the outbox, and ends the guards that no message needs. A start reads the
+outbox too, unless that would take long. Every key is then guarded until two sweeps have read it.
 """
 
 from collections import OrderedDict
@@ -18,6 +19,7 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 from broker_ext.sinks.outgoing import Outgoing
+from broker_ext.sinks.qos0_buffer import Qos0Message
 from broker_ext.sinks.state_order import key_of
 from storage.api import DropState, PutState, StateKind, Store
 from storage.commit.committer import Committer
@@ -28,6 +30,8 @@ NEWEST_BYTES_MAX: Final = 8 << 20
 OVERHEAD_BYTES: Final = 800
 """About the memory that a cached state needs besides its own size."""
 SWEEP_S: Final = 600.0
+LOADED_MAX: Final = 2000
+"""How many messages of the outbox a start reads at most, in about 50 ms."""
 
 
 class SentState(NamedTuple):
@@ -71,7 +75,8 @@ def _prefix(name: str) -> bytes:
 @dataclass(slots=True)
 class _Cached:
     state: SentState
-    is_replaced: bool = False
+    replaced_by: str = ""
+    """The event id of the last older state that the endpoint has accepted since, or ""."""
 
     @property
     def size(self) -> int:
@@ -95,10 +100,18 @@ class NewestStates:
         """The store keys for the copies of the guarded keys. A copy may not exist yet."""
         self._unneeded: set[bytes] = set()
         """The guards for which the last sweep has found no message."""
+        self._sweeps_owed = 0
+        """How many more sweeps it takes to know the keys of what the last run has left."""
 
     async def load(self, store_keys: Iterable[bytes]) -> None:
         """Guard the keys of the states that the last run has left. Raises StoreError."""
-        self._guarded = copies_of(self._name, store_keys) | await self._needed()
+        self._guarded = copies_of(self._name, store_keys)
+        queues = await self._committer.store.outbox.backlog()
+        own = (one for one in queues if one.queue == self._name.encode())
+        if sum(one.waiting + one.claimed + one.dead for one in own) > LOADED_MAX:
+            self._sweeps_owed = 2
+        else:
+            self._guarded |= await self._needed()
 
     def guard(self, key: bytes, late: SentState | None = None) -> None:
         """Note that a state of a key may be accepted after a newer state.
@@ -110,7 +123,7 @@ class NewestStates:
         if late and (cached := self._cache.get(key)) and self._is_newer(cached.state, late):
             self._write(key, cached.state)
 
-    async def recall(self, key: bytes) -> None:
+    async def recall(self, key: bytes, accepted: SentState) -> None:
         """Read the copy of a key that is not cached. Raises StoreError.
 
         Call this after the endpoint has accepted a state of the key, which replaces the copy's.
@@ -118,31 +131,43 @@ class NewestStates:
         if key not in self._cache and self._is_guarded(key):
             state = await COPIES.read(self._committer.store, self._store_key(key))
             if state and key not in self._cache:
-                self._put(key, _Cached(state, is_replaced=True))
+                self._put(key, _Cached(state, accepted.outgoing.event_id))
 
     def note_accepted(self, key: bytes, state: SentState) -> None:
         """Note that the endpoint has accepted a state."""
+        if self._sweeps_owed:
+            self.guard(key)
         cached = self._cache.get(key)
         if cached and self._is_newer(cached.state, state):
-            cached.is_replaced = True
+            cached.replaced_by = state.outgoing.event_id
             return
         if self._is_guarded(key) and not (cached and cached.state is state):
             self._write(key, state)
         self._put(key, _Cached(state))
 
-    def replaced(self, key: bytes) -> SentState | None:
-        """Return the newest state of a key, if an older state has replaced it at the endpoint."""
+    def replaced(self, key: bytes) -> tuple[SentState, Outgoing] | None:
+        """Return the newest state of a key and its repeat, if an older state has replaced it."""
         cached = self._cache.get(key)
-        return cached.state if cached and cached.is_replaced else None
+        if not (cached and cached.replaced_by):
+            return None
+        return cached.state, cached.state.outgoing.repeated_after(cached.replaced_by)
+
+    def has_newer(self, message: Qos0Message) -> bool:
+        """Return whether the endpoint has accepted a newer state than a message from memory."""
+        cached = self._cache.get(message.entry.topic)
+        return cached is not None and self._rank(cached.state) > (message.after, message.number)
 
     async def sweep(self) -> None:
         """End the guards that no message needs, and delete their copies. Raises StoreError.
 
         One sweep can miss a message that is being enqueued or reissued, so two must agree.
         """
-        if not self._guarded:
+        if not (self._guarded or self._sweeps_owed):
             return
         needed = await self._needed()
+        if self._sweeps_owed:
+            self._sweeps_owed -= 1
+            self._guarded |= needed
         for store_key in self._unneeded - needed:
             self._guarded.remove(store_key)
             self._committer.submit(DropState(store_key), wait=Wait.BRIEFLY)

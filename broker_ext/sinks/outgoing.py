@@ -28,6 +28,19 @@ class Outgoing(NamedTuple):
     sequence: int
     is_from_memory: bool = False
 
+    def repeated_after(self, older_id: str) -> Outgoing:
+        """Return the repeat that follows an older message, with an event id of its own.
+
+        The id depends only on both messages, so the repeat's retries keep it. It has no ".", which
+        separates the parts of a signature.
+        """
+        return self._replace(event_id=f"{self.event_id}~{older_id.rpartition('-')[2]}")
+
+    @property
+    def original_id(self) -> str:
+        """The event id of the message itself, also in a repeat."""
+        return self.event_id.partition("~")[0]
+
     def __repr__(self) -> str:
         """Without the payload (P13)."""
         return f"Outgoing({self.id}, attempt {self.attempt})"

@@ -91,3 +91,23 @@ def test_the_newest_state_is_repeated_after_an_older_one_and_only_then(posts, ru
     now += 30
     facts.add(Ended)
     assert [finding.rule for finding in find_violations(facts)] == rules
+
+
+@pytest.mark.parametrize(
+    ("retain", "first", "rules"),
+    [(1, "failed", []), (1, "rejected", ["duplicate"]), (0, "failed", ["duplicate"])],
+)
+def test_only_retained_qos_0_is_retried_after_a_failure(retain, first, rules):
+    now = 0.0
+    facts = Facts(lambda: now)
+    facts.add(Up, {"sinks": {"hook": {"filters": ["t"]}}})
+    now = 30.0
+    facts.add(Sent, LINK, Connect(4, b"publisher", True))
+    facts.add(Got, LINK, Connack(False, 0))
+    facts.add(Sent, LINK, Publish(retain, b"t", 0, b"m1"))
+    for outcome in first, "accepted":
+        now += 5
+        facts.add(Posted, b"m1", outcome)
+    now += 30
+    facts.add(Ended)
+    assert [finding.rule for finding in find_violations(facts)] == rules

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker_ext.sinks.newest_states import COPIES
+from broker_ext.sinks.newest_states import COPIES, NewestStates
 from storage.api.outbox import Drop, Reissue
 from tests.broker_ext.sinks.receiver import Answer
 from tests.broker_ext.sinks.steps import (
@@ -73,7 +73,66 @@ async def test_a_dead_letter_is_followed_by_the_newest_state_after_a_restart(bac
         await broker.core.committer.apply(Reissue(letter.id, broker.clock.now_ms(), b"alice"))
         await empty_the_outbox(broker)
         assert bodies(receiver)[2:] == [birth, b"offline", birth]
-        assert receiver.requests[2].event_id == receiver.requests[4].event_id
+        assert receiver.requests[4].event_id.startswith(receiver.requests[2].event_id + "~")
+
+
+async def test_each_repeat_has_an_id_that_the_endpoint_has_not_seen():
+    async with with_endpoint(Answer(400), Answer(400), body="json") as (broker, receiver):
+        await publish(broker, b"1", b"2", b"3", retain=True)
+        await done(broker, 1)
+        await run_for(broker, 0)
+        for letter in await dead_letters(broker):
+            await broker.core.committer.apply(Reissue(letter.id, broker.clock.now_ms(), b"alice"))
+            await empty_the_outbox(broker)
+        newest = receiver.requests[2::2]
+        assert len({one.body for one in newest}) == 1  # with the message's own id
+        assert len({one.event_id for one in newest}) == 3
+
+
+async def test_the_newest_state_is_repeated_although_a_later_dead_letter_is_rejected_again():
+    async with with_endpoint() as (broker, receiver):
+        rejected = {b"offline", b"garbled"}
+        receiver.decide = lambda one: Answer(400 if one.body in rejected else 204)
+        await publish(broker, b"offline", b"garbled", b"online", retain=True)
+        await done(broker, 1)
+        await run_for(broker, 0)
+        rejected.remove(b"offline")
+        for letter in await dead_letters(broker):
+            await broker.core.committer.apply(Reissue(letter.id, broker.clock.now_ms(), b"alice"))
+        await empty_the_outbox(broker)
+        assert bodies(receiver)[3:] == [b"offline", b"garbled", b"online"]
+
+
+async def test_a_repeat_that_fails_after_a_rejected_state_is_retried_with_its_id():
+    answers = map(Answer, (500, 500, 204, 204, 400, 500, 400))
+    async with with_endpoint(*answers) as (broker, receiver):
+        await publish(broker, b"1", b"2", b"3", retain=True)
+        await done(broker, 1)
+        await empty_the_outbox(broker)
+        assert len(receiver.requests) == 8
+        failed, last = receiver.requests[5], receiver.requests[7]
+        assert (last.body, last.event_id) == (b"3", failed.event_id)
+        assert len(await dead_letters(broker)) == 1
+
+
+@pytest.mark.parametrize("sweeps", [0, 3])
+async def test_a_start_does_not_read_a_large_outbox_and_still_repeats(monkeypatch, sweeps):
+    monkeypatch.setattr("broker_ext.sinks.newest_states.LOADED_MAX", 0)
+    async with with_endpoint(Answer(400)) as (broker, receiver):
+        await publish(broker, b"offline", retain=True)
+        (letter,) = await until(lambda: dead_letters(broker))
+        with monkeypatch.context() as start:
+            start.delattr(NewestStates, "_needed")
+            await broker.restart()
+        for _ in range(sweeps):
+            await broker.core.sinks.sweep()
+        await publish(broker, b"online", retain=True)
+        await publish(broker, b"other", topic=b"alerts/other", retain=True)
+        await done(broker, 2)
+        assert await stored_copies(broker) == (1 if sweeps else 2)
+        await broker.core.committer.apply(Reissue(letter.id, broker.clock.now_ms(), b"alice"))
+        await empty_the_outbox(broker)
+        assert bodies(receiver)[3:] == [b"offline", b"online"]
 
 
 async def test_a_client_ends_with_its_newest_event_after_a_restart():

@@ -21,7 +21,7 @@ class Webhook:
     def __init__(self, topics, answer, workers=4, retry_after_ms=0):
         self.dropped = self.now_ms = 0
         self.buffer = Qos0Buffer(1 << 30, self._drop)
-        self.policy = Qos0Policy(self.buffer, workers, is_ordered=False)
+        self.policy = Qos0Policy(self.buffer, workers, (), is_ordered=False)
         self.answer, self.workers, self.retry_after_ms = answer, workers, retry_after_ms
         self.rounds, self.accepted = [], []
         for number, topic in enumerate(topics):

@@ -78,7 +78,7 @@ async def test_a_late_retry_is_followed_by_the_newest_state(qos, option):
         await receiver.count(2)
         await after_pauses(broker, lambda: len(receiver.requests) >= 4)
         assert bodies(receiver) == [b"offline", b"online", b"offline", b"online"]
-        assert receiver.requests[1].event_id == receiver.requests[3].event_id
+        assert receiver.requests[3].event_id.startswith(receiver.requests[1].event_id + "~")
 
 
 @pytest.mark.parametrize(("status", "repeats"), [(429, 2), (500, 2), (404, 2), (409, 1)])
@@ -142,7 +142,6 @@ class StateSink(MixedSink):
 @pytest.mark.parametrize("workers", [1, 4])
 @pytest.mark.parametrize("fault", ["none", "random 500", "outage", "rate limit"])
 def test_a_reconnecting_fleet_ends_with_the_right_table(fault, workers, seed):
-    """The last message of each device has QoS 1, because a 500 would drop one with QoS 0."""
     loop, chance = VirtualLoop(), random.Random(seed)  # noqa: S311 - no secret
     limit, newest = rate_limit(429, 5), {}
 
@@ -157,9 +156,9 @@ def test_a_reconnecting_fleet_ends_with_the_right_table(fault, workers, seed):
     with in_virtual_time(loop, chance):
         virtual = StateSink(Traffic(0, 0, workers=workers), answer, loop, chance)
         for number in range(1, 301):
-            topic, is_last = b"%d" % (number // 3 % 50), number > 150 and number % 3 == 2
+            topic = b"%d" % (number // 3 % 50)
             loop.run(loop.ms + (300 if number % 3 == 0 else 2))
-            virtual.offer(number, topic, 1 if is_last or number == 300 else chance.randrange(2))
+            virtual.offer(number, topic, chance.randrange(2))
             newest[topic] = number
         loop.run(5 * 3_600_000 if fault == "random 500" else 1_800_000)
     assert virtual.table == newest

@@ -123,7 +123,7 @@ def _posted(evidence, outcomes):
 
 
 def _posted_qos0(evidence):
-    """QoS 0 is posted if nothing fails, and is retried only with ``qos0: true`` (P18)."""
+    """QoS 0 is posted if nothing fails, and retried only if retained or ``qos0: true`` (P18)."""
     time = evidence.time
     sinks = time.values("sinks")
     if not all(sinks) or time.restores or time.ended == inf:
@@ -131,6 +131,7 @@ def _posted_qos0(evidence):
     (sink,) = sinks[0].values()
     mode = sink.get("qos0")
     posts = Counter(post.key.decode() for post in evidence.posts)
+    failed = Counter(post.key.decode() for post in evidence.posts if post.outcome == "failed")
     failures = [one.at for one in evidence.of(Answering) if one.outcome != "accepted"]
     for message in evidence.messages.values():
         is_matched = any(matches(name, message.topic) for name in sink["filters"])
@@ -138,7 +139,10 @@ def _posted_qos0(evidence):
             continue
         count, due = posts[message.key], time.by(message.routed)
         evidence.reached["QoS 0 posted"] += count > 0
-        if count > {None: message.copies, True: inf, False: 0}[mode] and not evidence.grants(
+        retries = failed[message.key] if message.retain else 0
+        if count > {None: message.copies + retries, True: inf, False: 0}[
+            mode
+        ] and not evidence.grants(
             manual.NEWEST_REPEATED if mode is None and _was_replaced(evidence, message) else None
         ):
             text = f"the webhook got {message} {count} times"
