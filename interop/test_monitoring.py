@@ -21,7 +21,9 @@ from broker_ext.admin.operations import Operations
 from broker_ext.admin.parked import outbox_parked
 from broker_ext.config.bridges import bridges_settings
 from broker_ext.config.settings import AdminSettings
+from broker_ext.config.silence import silence_rules
 from broker_ext.config.sinks import WebhookSettings
+from broker_ext.inline.publish_checks import encode_output
 from broker_ext.metrics.problem_kinds import ProblemKind
 from broker_ext.sinks.qos0_buffer import Qos0Drop
 from interop.support.prometheus import FIRING, check_alerts, require, scrape
@@ -91,6 +93,8 @@ CHECKS = {
     "access": ("HealthCheckWarns", "access file cannot be loaded"),
     "passwords": ("HealthCheckWarns", "2,000 password check"),
     "retained": ("HealthCheckWarns", "90% of max_retained_messages"),
+    "delayed": ("HealthCheckWarns", "new delays are refused"),
+    "silence": ("HealthCheckWarns", "a source is not watched"),
     "filters": (
         "FilterMatchesNothing",
         "filter unmatched|filter was changed|filters? that",
@@ -131,6 +135,11 @@ async def upset_by_traffic(broker, check):
             for number in range(9):
                 publisher.publish(b"state/%d" % number, b"1", 0, retain=True)
             await until(lambda: len(broker.core.retained) == 9)
+        case "delayed":
+            await broker.core.publisher.publish(encode_output("cmd/1", "close", delay="1d"))
+        case "silence":
+            for topic in (b"sensors/1", b"sensors/2"):
+                await publisher.deliver(topic, b"1")
         case "parked":
             await park(broker, b"crm", "leads")
             await publisher.deliver(b"leads", b"1")
@@ -151,6 +160,8 @@ async def upset(site, check):
         case "disk":
             site.disk.free = site.disk.total * 0.03
         case "sessions" | "sinks" | "qos0" | "bridge_version" | "retained" | "parked":
+            await upset_by_traffic(broker, check)
+        case "delayed" | "silence":
             await upset_by_traffic(broker, check)
         case "logins":
             core.events.problems.login_check_failed(now_ms)
@@ -182,7 +193,8 @@ def test_no_check_is_left_out():
 async def test_a_check_shows_once_in_each_view(check, tmp_path, monkeypatch, chromium):
     alert, words = CHECKS[check]
     hook = WebhookSettings(name="erp", filters=("orders",), url=f"http://127.0.0.1:{free_port()}/")
-    limits = {"max_messages": 10, "max_retained_messages": 10}
+    limits = {"max_messages": 10, "max_retained_messages": 10, "max_delayed_messages": 1}
+    limits |= {"silence": silence_rules({"sensors/+": "1d"}), "max_silence_sources": 1}
     async with (
         running() as hub,
         monitored(
