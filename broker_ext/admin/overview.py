@@ -32,7 +32,7 @@ async def figures(broker: Broker) -> responses.Statistics:
     durable = sum(session.durable for session in owners)
     log = await broker.store.log()
     counted = {one.name: getattr(broker.metrics, one.name) for one in fields(broker.metrics)}
-    return {
+    found: responses.Statistics = {
         "counts": responses.Counts(
             **counted, logged=broker.committer.head - broker.opened.log.head
         ),
@@ -46,9 +46,13 @@ async def figures(broker: Broker) -> responses.Statistics:
             "bytes_max": broker.bytes_max,
         },
         "retained": len(broker.retained),
+        "delayed": {"messages": len(broker.delayed), "bytes": broker.delayed.bytes},
         "writing": broker.is_writing,
         "waiting_bytes": broker.committer.waiting_bytes,
     }
+    if (silence := broker.silence) is not None:
+        found["sources"] = {"active": silence.active_count, "silent": silence.silent_count}
+    return found
 
 
 async def history(broker: Broker) -> responses.History:

@@ -3,7 +3,7 @@
 import base64
 import math
 import os
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -12,6 +12,10 @@ from broker_ext.admin.errors import CannotOperate
 from broker_ext.cli.options import DataOption, JsonOption, duration
 from broker_ext.cli.printing import print_json
 from broker_ext.config.data_directory import DEFAULT_DATA
+from storage.system.timeline import date_text
+
+if TYPE_CHECKING:
+    from broker_ext.admin.responses import Published
 
 app = typer.Typer()
 
@@ -41,6 +45,14 @@ def publish(  # noqa: PLR0913 - each is an option
         int | None,
         typer.Option(parser=duration, metavar="TIME", help="Message expiry, such as 10min."),
     ] = None,
+    delay: Annotated[
+        int | None,
+        typer.Option(parser=duration, metavar="TIME", help="Publish after this time, such as 2m."),
+    ] = None,
+    key: Annotated[
+        str | None,
+        typer.Option("--key", metavar="KEY", help="Replace the delayed message with this key."),
+    ] = None,
     content_type: Annotated[str, typer.Option(help="MQTT 5 Content Type.")] = "",
     response_topic: Annotated[str, typer.Option(help="MQTT 5 Response Topic.")] = "",
     correlation_data: Annotated[str, typer.Option(help="MQTT 5 Correlation Data.")] = "",
@@ -53,12 +65,16 @@ def publish(  # noqa: PLR0913 - each is an option
 ) -> None:
     """Publish a message, and wait until it is committed.
 
-    Give the payload as MESSAGE, which may be '', or with --file.
+    Give the payload as MESSAGE, which may be '', or with --file. With --delay, the broker stores
+    the message until it is due, and --expiry counts from then. `delayed` lists such messages.
     """
     if (message is None) == (file is None):
         raise typer.BadParameter("give either MESSAGE or --file")
     if expiry is not None and expiry <= 0:
         raise typer.BadParameter("it must be positive", param_hint="--expiry")
+    if key is not None and delay is None:
+        raise typer.BadParameter("it needs --delay, which may be 0s", param_hint="--key")
+    timing: dict[str, Any] = {} if delay is None else {"delay_ms": delay, "key": key}
     payload = os.fsencode(message or "") if file is None else file.read(PAYLOAD_BYTES_MAX + 1)
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise CannotOperate(f"the payload exceeds {PAYLOAD_BYTES_MAX:,} bytes: use an MQTT client")
@@ -75,10 +91,25 @@ def publish(  # noqa: PLR0913 - each is an option
         response_topic=response_topic,
         correlation_data=_base64(os.fsencode(correlation_data)),
         user_properties=[_pair(text) for text in user_property or ()],
+        **timing,
     )
     if as_json:
         print_json(result)
-        return
+    elif delay is None:
+        _print_published(result)
+    else:
+        _print_delayed(result)
+
+
+def _print_delayed(result: Published) -> None:
+    typer.echo(f"stored, and due at {date_text(result['due_ms'])}")
+    if result.get("replaced"):
+        typer.echo("it has replaced the pending message with this key")
+    if not result["has_subscribers"]:
+        typer.echo("the topic has no subscriber so far")
+
+
+def _print_published(result: Published) -> None:
     if "shard" in result:  # a shard does not know what the other shards have stored
         typer.echo("published")
     elif result["offset"]:

@@ -24,6 +24,7 @@ from broker_ext.cli.printing import (
     queue_line,
 )
 from broker_ext.cli.tables import Table, wrapped
+from broker_ext.cli.timers import timers_line
 from broker_ext.system.terminal import keyboard
 
 if TYPE_CHECKING:
@@ -71,6 +72,7 @@ class _MetricsSample:
         self.at_s = time.monotonic()
         self.connections: int = found["connections"]
         self.counts: dict[str, Any] = found["counts"]
+        self.timers = timers_line(found)
         self.missing = missing_shards(found)
 
     def flow(self, name: str, before: _MetricsSample | None) -> str:
@@ -159,6 +161,8 @@ def _summary(
     yield history_line(call(data, "history"), losses), ""
     yield ", ".join(flow), ""
     yield views.counts_line(call(data, "session_counts")), ""
+    if now.timers:
+        yield now.timers, ""
     for queue in listed:
         if not queue["trouble"]:  # `loss_lines` reports failing bridges
             yield queue_line(queue), ""

@@ -14,9 +14,9 @@ export const hasSessions = (state) => Boolean(state.at_ms) && !isStandby(state);
 /** ids: The id of the view, followed by the ids of its other sections.
     has: Whether the broker has anything for the view. */
 const VIEWS = [
-  { title: "Overview", ids: ["overview", "hour", "shards", "problems", "publishers"], has: () => true },
+  { title: "Overview", ids: ["overview", "hour", "shards", "problems", "silent", "publishers"], has: () => true },
   { title: "Sessions", ids: ["sessions", "groups"], has: hasSessions },
-  { title: "Messages", ids: ["messages", "retained", "live", "publish", "message"], has: hasSessions },
+  { title: "Messages", ids: ["messages", "retained", "live", "publish", "delayed", "message"], has: hasSessions },
   { title: "Delivery", ids: ["delivery", "handlers", "sinks", "losses", "letters"], has: hasSessions },
   { title: "Events", ids: ["events"], has: (state) => state.at_ms },
   { title: "Users", ids: ["users"], has: (state) => state.at_ms },

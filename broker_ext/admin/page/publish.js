@@ -4,9 +4,10 @@ import { useState } from "./vendor/hooks.js";
 import { confirmFirst } from "./action.js";
 import { ask, change } from "./api.js";
 import { acceptClick } from "./clicks.js";
-import { count } from "./format.js";
+import { count, time } from "./format.js";
 import { html } from "./markup.js";
 import { deleting } from "./retained.js";
+import { pendingLoss } from "./timers.js";
 
 const RETAINED = {
   stored: "The retained message was stored.",
@@ -15,15 +16,21 @@ const RETAINED = {
   absent: "The topic had no retained message to delete.",
 };
 
-/** Return the retained message that publishing a message would delete or replace, if there is one. */
-async function lostBy({ topic, retain }) {
-  if (!retain) return null;
-  return ask("retained_show", { topic }).catch((error) => { if (error.code !== 404) throw error; });
-}
-
 const replacing = ({ topic }) => ({ title: html`Replace the retained message of <bdi>${topic}</bdi>?`, loss: "Its payload will be lost." });
 
-function Outcome({ topic, offset, has_subscribers, shard }) {
+/** Return the question and its verb, if publishing a message would delete or replace another message. */
+async function questionBefore({ topic, payload, retain, key }) {
+  const retained = retain && await ask("retained_show", { topic }).catch((error) => { if (error.code !== 404) throw error; });
+  const [pending] = key ? (await ask("delayed", { key })).delayed : [];
+  if (pending) {
+    const loss = html`${pendingLoss(pending)}${retained && " The topic's retained message will be lost when the new message is due."}`;
+    return [{ title: html`Replace the delayed message with the key <bdi>${key}</bdi>?`, loss }, "Replace"];
+  }
+  return retained && (payload ? [replacing(retained), "Replace"] : [deleting(retained), "Delete"]);
+}
+
+function Outcome({ topic, offset, has_subscribers, shard, due_ms, replaced }) {
+  if (due_ms) return `Stored${replaced ? " in place of the key's pending message" : ""}, and due on ${time(due_ms)}.${has_subscribers ? "" : " The topic has no subscriber so far."}`;
   if (shard >= 0) return html`Published. <a href="#message/${encodeURIComponent(topic)}">Trace it</a>`;
   if (offset > 0) {
     return html`Published, and stored at offset ${count(offset)}. <a href="#message/${encodeURIComponent(topic)}?${offset}">Trace it</a>`;
@@ -32,7 +39,7 @@ function Outcome({ topic, offset, has_subscribers, shard }) {
   return `Published, but ${what}. Nothing is queued for a QoS 0 subscription.`;
 }
 
-export function Publish() {
+export function Publish({ canDelay }) {
   const [outcome, setOutcome] = useState(null);
   const [isBusy, setIsBusy] = useState(false);
   const attempt = async (work) => {
@@ -44,18 +51,19 @@ export function Publish() {
   const submit = (event) => {
     event.preventDefault();
     if (isBusy) return;
-    const { topic, payload, qos, retain } = event.target.elements;
+    const { topic, payload, qos, retain, delay, delay_key } = event.target.elements;
     const message = { topic: topic.value.trim(), payload: payload.value, qos: Number(qos.value), retain: retain.checked };
+    if (delay?.value) message.delay_ms = Math.round(delay.value * 1000);
+    if (delay_key?.value.trim()) message.key = delay_key.value.trim();
     const publish = async () => {
       const result = await change("publish", message);
       retain.checked = false;
       setOutcome(html`${RETAINED[result.retained]} <${Outcome} topic=${message.topic} ...${result} />`);
     };
     attempt(async () => {
-      const retained = await lostBy(message);
-      if (!retained) await publish();
-      else if (message.payload) confirmFirst(replacing(retained), "Replace", () => attempt(publish));
-      else confirmFirst(deleting(retained), "Delete", () => attempt(publish));
+      const question = await questionBefore(message);
+      if (question) confirmFirst(...question, () => attempt(publish));
+      else await publish();
     });
   };
   return html`
@@ -66,6 +74,9 @@ export function Publish() {
         <input name="payload" class="wide" placeholder="Payload" aria-label="Payload" autocomplete="off" />
         <select name="qos" aria-label="QoS">${[1, 2, 0].map((qos) => html`<option value=${qos}>QoS ${qos}</option>`)}</select>
         <label><input name="retain" type="checkbox" /> retain</label>
+        ${canDelay && html`
+          <input name="delay" class="narrow" type="number" min="0" step="any" placeholder="Delay in s" aria-label="Delay in seconds" />
+          <input name="delay_key" class="narrow" placeholder="Key" aria-label="Key of the delayed message" autocomplete="off" onInput=${({ target }) => { target.form.elements.delay.required = Boolean(target.value.trim()); }} />`}
         <button aria-disabled=${isBusy} onClick=${acceptClick}>Publish</button>
       </form>
       <p role="status">${outcome}</p>

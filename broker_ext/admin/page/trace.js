@@ -39,6 +39,10 @@ const RetainedMessage = ({ topic, origin, qos, payload_bytes }) => html`
     <${Payload} operation="retained_show" requests=${[{ topic }]} />
   <//>`;
 
+const DelayedMessages = ({ count: total, first }) => html`
+  ${first.map(({ topic, key, due_ms }) => html`<${Traced} topic=${topic} facts=${["delayed", `due ${time(due_ms)}`, key ? `key ${key}` : "no key"]} />`)}
+  ${total > first.length && html`<p class="soft">And ${count(total - first.length)} more <a href="#delayed">delayed messages</a>.</p>`}`;
+
 /** messages: With shards, the message that each shard has traced. */
 function Trail({ message, messages = [message], counts, subscribers, more, missing_shards = [] }) {
   return html`
@@ -88,10 +92,10 @@ function follower(readings, given) {
         return { refusal: error.message, needsTopic: error.needsTopic };
       });
     } else if (isPending(found.trail)) {
-      const { message: { topic, offset }, messages, retained } = found.trail;
+      const { message: { topic, offset }, messages, retained, delayed } = found.trail;
       // Each shard has its own offsets, so a trace by topic can only be repeated.
       const same = messages && !found.reading.offset ? found.reading : { topic, offset };
-      found = { ...found, trail: { retained, ...await ask("trace", { ...same, ...given }) } };
+      found = { ...found, trail: { retained, delayed, ...await ask("trace", { ...same, ...given }) } };
     }
     return found;
   };
@@ -143,6 +147,7 @@ export function Trace({ asked, offset, revisits, shards, now }) {
       ${Boolean(digits) && html`<button class="plain" onClick=${() => trace([{ topic: digits }], conditions())}>Trace the topic ${digits} instead</button>`}
       ${isPending(trail) && html`<${Freshness} what="Outcomes" current=${freshness} now=${now} />`}
       ${trail?.retained && html`<${RetainedMessage} ...${trail.retained} />`}
-      ${trail && (trail.message.offset > 0 || !trail.retained) && html`<${Trail} ...${trail} />`}
+      ${trail?.delayed && html`<${DelayedMessages} ...${trail.delayed} />`}
+      ${trail && (trail.message.offset > 0 || !(trail.retained || trail.delayed)) && html`<${Trail} ...${trail} />`}
     </section>`;
 }

@@ -17,7 +17,7 @@ for command in sys.argv[2:]:
 """
 COMMANDS = (
     *("health", "problems", "events", "history", "figures", "sessions", "groups", "retained"),
-    *("publish a b", "reload", "reload --dry-run", "outbox backlog"),
+    *("publish a b", "reload", "reload --dry-run", "outbox backlog", "delayed", "silent"),
 )
 
 

@@ -20,6 +20,7 @@ from broker_ext.cli import app
 from broker_ext.config.bridges import BRIDGE_PREFIX
 from broker_ext.config.data_directory import DATA_VARIABLE
 from broker_ext.history.resume import is_blank
+from broker_ext.inline.publish_checks import encode_output
 from storage import open_store
 from storage.api import SINK_PREFIX
 from storage.encryption.keys import add_key
@@ -99,6 +100,9 @@ COMMANDS = [
         {"retained r/1"},
         same("MESSAGE", [EMPTY, NULL], {"retained r/1"}),
     ),
+    Use("delayed", {"--cancel": "k", **LIVE}, {"delayed 1"}),
+    Use("delayed", {"--cancel-number": "2", **LIVE}, {"delayed 2"}),
+    Use("publish --qos=1 t new", {"--delay": "1h", "--key": "k", **LIVE}, {"delayed 1"}),
     Use("outbox drop", {"ID": "1", **LIVE}, {"letter 1"}),
     Use("outbox drop --all-topics", {"ID": "2", "--since": "2000-01-01", **LIVE}, LETTERS),
     Use("outbox reissue", {"ID": "1", **LIVE}, {"letter 1"}),
@@ -138,7 +142,7 @@ COMMANDS = [
 ]
 HARMLESS_COMMANDS = {
     *("demo", "docs", "reload", "top", "health", "problems", "events", "history", "figures"),
-    *("sessions", "session", "groups", "trace", "replay", "subscribe"),
+    *("sessions", "session", "groups", "trace", "replay", "subscribe", "silent"),
     *("outbox backlog", "outbox dead-letters", "outbox show", "outbox audit", "outbox parked"),
 }
 
@@ -161,6 +165,9 @@ ROUTES = [
         {("from_user", EMPTY): ANONYMOUS, ("user", EMPTY): ANN},
     ),
     Use("kick", {"client_id": "ann-1"}, {"session ann-1"}),
+    Use("delayed_cancel", {"key": "k"}, {"delayed 1"}),
+    Use("delayed_cancel", {"number": 2}, {"delayed 2"}),
+    Use("publish", {"topic": "t", "delay_ms": 60_000, "key": "k"}, {"delayed 1"}),
     Use("retained_delete", {"topic": "r/1"}, {"retained r/1"}),
     Use(
         "publish",
@@ -192,6 +199,7 @@ HARMLESS_ROUTES = {
     *("sessions", "placed_sessions", "session", "session_counts", "problems", "users", "about"),
     *("reload", "events", "figures", "history", "hour", "groups", "losses", "trace", "bridges"),
     *("message_show", "retained", "retained_show", "rekey_progress", "reload_dry_run"),
+    *("delayed", "silent"),
     *("replay", "replay_progress", "replay_cancel", "user_changed", "group_backlogs"),
     *("outbox_backlog", "outbox_dead_letters", "outbox_show", "outbox_audit", "outbox_parked"),
     *("shards", "shard_catch_up", "cluster", "cluster_catch_up", "gap_dismiss"),
@@ -247,6 +255,8 @@ class Site:
             found[f"retained {topic}"] = answer.get("result", {}).get("payload")
         for letter in await core.store.outbox.dead_letters(b"erp"):
             found[f"letter {letter.id}"] = letter.reissued_as
+        for pending in core.delayed.pending():
+            found[f"delayed {pending.number}"] = pending
         return found | self._files()
 
     def _files(self):
@@ -304,6 +314,8 @@ async def site(tmp_path, monkeypatch):
         for topic in (b"r/1", b"r/2"):
             await broker.core.router.retain_and_wait(topic, b"old", 1)
             await dead_letter(broker, topic)
+        for key in ("k", None):
+            await broker.core.publisher.publish(encode_output("t", "old", delay="1h", key=key))
         for prefix in (SINK_PREFIX, BRIDGE_PREFIX):
             await park(broker, b"gone", "t", prefix)
         await online.quiet()
