@@ -255,6 +255,34 @@ class Replayed(NamedTuple):
     sequence: int
 
 
+class Delay(NamedTuple):
+    """A delayed message. Its payload has the number. An ``expiry_s`` of 0 means no expiry."""
+
+    number: int
+    topic: str
+    delay_s: float
+    qos: int = 1
+    expiry_s: float = 0
+    retain: bool = False
+
+
+class Timed(NamedTuple):
+    """The program's call that delays a message or cancels a key has ended. It began at ``since``.
+
+    delay: None for a cancel.
+    result: "stored", "accepted" without a wait for the commit, "cancelled", "not pending", refused
+        as "full" or "unavailable", or "interrupted" by the end of a process.
+    call: the call of a handler that has asked for the change, which then has no result.
+    """
+
+    at: float
+    since: float
+    key: str
+    delay: Delay | None
+    result: str
+    call: int = 0
+
+
 class Skipped(NamedTuple):
     """The broker logs that a consumer continues after deleted messages (``history-pruned``)."""
 

@@ -50,7 +50,7 @@ class _Shrinker:
         acting = {step.who for step in self.plan.steps}
         self.tries(clients={name: one for name, one in self.plan.clients.items() if name in acting})
         for name, traits in self.plan.clients.items():
-            for trait in _without(traits, "follows"):
+            for trait in _without(traits, "follows", "listens"):
                 self.tries(
                     clients=self.plan.clients | {name: _without(self.plan.clients[name], trait)}
                 )

@@ -6,12 +6,12 @@ from broker_ext.wire import Property
 from tests.simulation import facts as kinds
 from tests.simulation.oracle.feeds import position_in, user_properties
 
-_SHOWN = ("reason", "client_id", "in_flight", "messages", "session")
+_SHOWN = ("reason", "client_id", "in_flight", "messages", "session", "source")
 _OF_POSITIONS = ("previous-count", "resume-position", "position", "floor")
 
 
 def _publish(packet):
-    name = packet.payload.partition(b" ")[0].decode() or "(empty)"
+    name = packet.payload.lstrip().partition(b" ")[0].decode() or "(empty)"
     if packet.topic.startswith(b"$events/"):
         fields = json.loads(packet.payload)
         about = packet.properties and packet.properties.get(Property.CORRELATION_DATA)
@@ -58,6 +58,10 @@ def _sentence(fact, links):
             return f"{links[fact.link]:<11} is {fact.how}"
         case kinds.Pace():
             return f"{links[fact.link]:<11} is {fact.pace} from now on"
+        case kinds.Timed():
+            who = f"call {fact.call}" if fact.call else f"since {fact.since:.4f}, the program"
+            what = f"asks for {fact.delay}" if fact.delay else "cancels"
+            return f"{who} {what}, key '{fact.key}' {fact.result}"
         case kinds.Asked():
             result = (
                 json.dumps(fact.result)[:150] if fact.name not in ("sessions", "history") else ""

@@ -24,6 +24,7 @@ from tests.simulation.network import Network
 from tests.simulation.oracle import Finding, find_violations
 from tests.simulation.oracle.timeline import QUIET_S
 from tests.simulation.script import COMMANDER, WATCHER
+from tests.simulation.timers.devices import Device
 
 MEMORY = Path("/dev/shm")  # noqa: S108 - only for speed
 FLOW_S = 120.0
@@ -63,6 +64,8 @@ class _Log(logging.StreamHandler):  # any other handler gets its records one ite
 def _client_type(name, traits):
     if name == COMMANDER:
         return Commander
+    if "listens" in traits:
+        return Device
     return Follower if "follows" in traits else Client
 
 

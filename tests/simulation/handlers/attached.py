@@ -78,6 +78,10 @@ class Attached(Hosted):
     def is_up(self):
         return super().is_up and self._has_attached
 
+    def program(self):
+        running = (one for one in self._processes if one.broker and not one.must_stop.is_set())
+        return next(((one, one.broker) for one in running), None)
+
     def _mark(self, kind, *fields):
         self._program.busy_s = self.world.loop.time()
         self._marks.append(kind(self._facts.tick(), *fields))
@@ -87,7 +91,7 @@ class Attached(Hosted):
     def _start_program(self):
         process = Process(self.world.loop, self.node.machine)
         process.release, process.connect = self._program.release, self._connect
-        process.must_stop = asyncio.Event()
+        process.must_stop, process.broker = asyncio.Event(), None
         self._processes.append(process)
         if len(self._processes) == 1:
             self._mark_start()
@@ -106,7 +110,7 @@ class Attached(Hosted):
         except BrokerError as error:
             self._facts.add(Noted, str(error))
         else:
-            self._has_attached = True
+            self._has_attached, process.broker = True, broker
             await process.must_stop.wait()
             self._mark_end("stopped")
             await broker.__aexit__()

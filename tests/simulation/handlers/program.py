@@ -9,6 +9,7 @@ from storage.api.errors import StoreUnavailable
 from tests.simulation.clients import SECRET
 from tests.simulation.facts import Called, CallEnded, LossTold, Replayed, Started
 from tests.simulation.loop import CURRENT
+from tests.simulation.timers.program import obey
 
 TRAITS = {
     "filters": ["cmd/#", "dash/#"],
@@ -60,6 +61,7 @@ class Program:
     flaky: the first call raises RuntimeError.
     slow: the first call hangs.
     fatal: each call that gets this far ends the process.
+    delay:KEY:SECONDS, cancel:KEY: each call delays a message or cancels one, before it may fail.
 
     A bad release "raises" KeyError, "rejects" or "crashes" for every message, or "mistypes" a
     filter.
@@ -171,6 +173,7 @@ class Program:
             # the common rules that no client has published the payload.
             for part in range(traits["answers"]):
                 message.publish(f"answer/{name}", b" %d %d %s" % (number, part, SECRET), qos=2)
+            obey(self._world, message, number)
             if release == "raises":
                 raise KeyError(SECRET)
             if self._meets_first(name, message, "flaky"):

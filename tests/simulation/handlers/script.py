@@ -4,6 +4,7 @@ from tests.simulation import swarm
 from tests.simulation.handlers.program import RECEIVER
 from tests.simulation.oracle.dead_letters import PAGE
 from tests.simulation.script import SENDER, Script
+from tests.simulation.timers import script as timers
 
 FEATURES = {
     *("retain_for", "windows", "pacing", "budgets", "groups", "encryption", "restore"),
@@ -189,4 +190,6 @@ def draw(plan):
     _draw_limit(plan)
     if plan.options.get("retain_for") == 3600 and plan.chance("small disk").random() < 0.4:
         plan.features.append("small_disk")
-    HandlerScript(plan).write()
+    script = HandlerScript(plan)
+    script.write()
+    timers.draw(script, SENDER)

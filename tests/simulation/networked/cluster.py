@@ -9,6 +9,8 @@ from tests.simulation.facts import Down, Stopping, Up
 from tests.simulation.networked import blocking, nats
 from tests.simulation.networked.servers import Servers, ServersScript, restart_process
 from tests.simulation.oracle.manual import cite
+from tests.simulation.script import SENDER
+from tests.simulation.timers import script as timers
 
 WITHOUT = ("clock", "restore")
 FAULTS = {"failovers": 0.7, "pauses": 0.4, "partitions": 0.4, "log_faults": 0.3, "moves": 0.3}
@@ -102,7 +104,9 @@ class Cluster(Servers):
         chance = plan.chance("cluster")
         plan.features += [name for name, share in FAULTS.items() if chance.random() < share]
         plan.speeds["nodes"] = chance.choice([2, 2, 3])
-        ClusterScript(plan).write()
+        script = ClusterScript(plan)
+        script.write()
+        timers.draw(script, SENDER)
 
     def __init__(self, world):
         super().__init__(world)
@@ -119,6 +123,9 @@ class Cluster(Servers):
 
     def dial(self, client):
         return self.world.network.dial(client, self.owner.address) if self.is_up else None
+
+    def program(self):
+        return (self.owner.process, self.owner.plugin) if self.owner.is_up else None
 
     def node_of(self, number):
         return self.nodes[(self.nodes.index(self.owner) + number) % len(self.nodes)]

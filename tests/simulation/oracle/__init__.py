@@ -28,6 +28,8 @@ stalls      clients that wait too long for an answer
 commands    the outcomes that a ``Commander`` reports
 dead_letters    what sessions have given up
 followers   what follows a position, and the truth of each 409 and 410
+delayed     delayed messages, their replacements and their cancels
+silence     the reports of active and silent sources
 """
 
 from collections import Counter
@@ -38,6 +40,7 @@ from tests.simulation.oracle import (
     accounts,
     commands,
     dead_letters,
+    delayed,
     deliveries,
     events,
     followers,
@@ -49,6 +52,7 @@ from tests.simulation.oracle import (
     order,
     qos0,
     sessions,
+    silence,
     stalls,
     stores,
     wills,
@@ -77,6 +81,8 @@ RULES = (
     stalls,
     commands,
     followers,
+    delayed,
+    silence,
 )
 
 

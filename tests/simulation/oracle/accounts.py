@@ -4,6 +4,7 @@ import base64
 from collections import Counter, defaultdict
 from math import inf
 
+from tests.simulation.facts import Timed
 from tests.simulation.oracle import manual
 from tests.simulation.oracle.backlogs import LIMITS, SINK
 from tests.simulation.oracle.events import watcher
@@ -84,6 +85,7 @@ class _Counters:
             one for links in evidence.links.values() for link in links for one in link.arrivals
         )
         most["rejected"] += sum(one.is_rejected and not one.packet.payload for one in arrivals)
+        most["expired"] += sum(bool(one.delay and one.delay.expiry_s) for one in evidence.of(Timed))
         evidence.reached["drop counted"] += bool(least)
         for name in dict.fromkeys(COUNTERS.values()):
             if not least[name] <= counted[name] <= most[name]:

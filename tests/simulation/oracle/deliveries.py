@@ -140,7 +140,7 @@ def _not_too_often(evidence, outcomes, message):
     for client in {one.link.client for one in message.arrivals}:
         takers = {one.group for one in outcomes.takers[message] if one.client == client}
         arrivals = [one for one in message.arrivals_at(client) if not one.packet.retain]
-        count = _deliveries(evidence, arrivals)
+        count = count_deliveries(evidence, arrivals)
         joined = (
             one for one in evidence.shared(client, message) if one.asked < message.arrivals[-1].at
         )
@@ -177,7 +177,7 @@ def _retained_once(evidence, message):
         return
     for client in {one.link.client for one in message.arrivals if one.packet.retain}:
         arrivals = [one for one in message.arrivals_at(client) if one.packet.retain]
-        count = _deliveries(evidence, arrivals)
+        count = count_deliveries(evidence, arrivals)
         asked = evidence.subscriptions_of(client, 0, arrivals[-1].at) if count > 1 else ()
         if count > max(sum(one.takes(message) for one in asked), 1):
             text = f"{client} got {message} {count} times as a retained message"
@@ -207,7 +207,7 @@ def _may_come_again(evidence, outcomes, earlier, later):
         # a link that has ended for the broker may read late what was then handed on
         sent = later.at if later.link.alive > later.at else later.link.opened
         return earlier.link.alive < earlier.completed or evidence.answer_stored(earlier) > sent
-    if later.link.client == client and _deliveries(evidence, [earlier, later]) == 1:
+    if later.link.client == client and count_deliveries(evidence, [earlier, later]) == 1:
         return True
     return any(
         outcomes.ends(arrival.message, one, later.at) - {manual.UNCHECKED, manual.EXPIRED}
@@ -216,7 +216,7 @@ def _may_come_again(evidence, outcomes, earlier, later):
     )
 
 
-def _deliveries(evidence, arrivals):
+def count_deliveries(evidence, arrivals):
     """Count arrivals, without the retransmissions of a delivery that may not be settled (P6)."""
     count, last = 0, {}
     for one in arrivals:

@@ -1,0 +1,201 @@
+"""Adds the features ``delays`` and ``silence`` to a finished script, whose draws stay the same.
+
+Timers accompany the script's steps and faults, and then have episodes of their own.
+"""
+
+from tests.simulation import swarm
+from tests.simulation.oracle.delayed import LAMP, OF_LAMP, OF_VALVE, VALVE
+from tests.simulation.oracle.silence import ALARMS
+from tests.simulation.plan import Step
+
+FAULTS = ("kill", "stop", "disk", "back_up", "restore", "deploy", "pause", "unplug", "move", "log")
+"""The verbs near which most delays are inserted."""
+SENSORS = ("s1", "s2")
+
+
+def draw(script, sender):
+    """Give some plans the timers."""
+    plan = script.plan
+    for feature, (share, kinds, without) in swarm.TIMERS.items():
+        chance = plan.chance(f"timers: {feature}")
+        if plan.kind in kinds and not any(map(script.has, without)) and chance.random() < share:
+            plan.features.append(feature)
+            if not plan.handlers:  # a refusal would be one more reason for a call to fail
+                plan.options |= swarm.draw_options(feature, chance)
+            if "wills" not in plan.features and chance.random() < 0.8:
+                plan.options.setdefault("will_recovery_delay", chance.choice([1, 3]))
+            {"delays": DelayScript, "silence": SilenceScript}[feature](script, sender).write()
+
+
+class _TimerScript:
+    def __init__(self, script, sender):
+        self.script, self.sender, self.plan = script, sender, script.plan
+        self.add, self.maybe, self.chance = script.add, script.maybe, script.chance
+
+    def listen(self, name, traits, every_s):
+        self.plan.clients[name] = {"version": self.chance.choice([4, 5])} | traits
+        self.plan.steps.insert(0, Step(0, name, "stay", {"every_s": every_s}))
+
+    def fault(self):
+        """Kills and stops come in each plan, and the other faults only with their features."""
+        script = self.script
+        moves = [script.kill, script.kill, script.stop] + [script.disk] * script.has("disk_faults")
+        if self.plan.kind == "cluster":
+            moves += [script.hang, script.unplug, script.move]
+        self.chance.choice(moves)()
+
+
+class DelayScript(_TimerScript):
+    """A valve with a persistent session and a lamp with a clean session get delayed messages."""
+
+    def write(self):
+        chance, has = self.chance, self.script.has
+        self._accompany()
+        self.listen(VALVE, {"listens": [[OF_VALVE, 2]]}, chance.choice([0.2, 0.2, 5]))
+        self.listen(LAMP, {"listens": [[OF_LAMP, 1]], "expiry_s": 0}, chance.choice([0.4, 0.7, 4]))
+        moves = {
+            self.race: 3,
+            self.fall_due_in_fault: 3,
+            self.change_in_fault: 2,
+            self.kill_at_due_time: 3,
+            self.miss_the_lamp: 2,
+            self.restore: 3 * has("restore"),
+            self.ask_handlers: 12 * bool(self.plan.handlers),
+        }
+        for move in chance.choices(list(moves), list(moves.values()), k=4):
+            self.script.wait(0.5)
+            move()
+
+    def _accompany(self):
+        steps, chance = self.plan.steps, self.chance
+        for _ in range(chance.choice([2, 6])):
+            faults = [at for at, step in enumerate(steps) if step.verb in FAULTS]
+            at = chance.choice(faults if faults and self.maybe(0.7) else range(len(steps)))
+            # the other steps keep their times
+            before_s = min(chance.choice([self.script.within_a_commit(), 1]), steps[at].after_s)
+            after_s = round(steps[at].after_s - before_s, 5)
+            steps[at : at + 1] = (
+                Step(after_s, "operator", *self._change(chance.choice("ab"))),
+                steps[at]._replace(after_s=before_s),
+            )
+
+    def _message(self, key, **given):
+        chance = self.chance
+        message = {
+            "key": key,
+            "topic": chance.choice([OF_VALVE] * 4 + [OF_LAMP]),
+            "delay_s": chance.choice([0, 0.1, 1, 2.5, 8]),
+            "qos": chance.choice([0, 1, 1, 2, 2]),
+        }
+        if self.maybe(0.2):
+            message["expiry_s"] = chance.choice([1, 6])
+        if self.maybe(0.1) and not self.script.has("retained"):  # whose limits count clients
+            message["retain"] = True
+        if self.maybe(0.15):
+            message["wait"] = False
+        return message | given
+
+    def _change(self, key):
+        return ("cancel", {"key": key}) if self.maybe(0.35) else ("delay", self._message(key))
+
+    def _step(self, after_s, verb, arguments):
+        self.plan.steps.append(Step(after_s, "operator", verb, arguments))
+
+    def _delay(self, key, **given):
+        self._step(self.script.within_a_commit(), "delay", self._message(key, **given))
+
+    def _new_key(self):
+        return f"k{len(self.plan.steps)}"
+
+    def _near(self, seconds):
+        return round(seconds + self.chance.choice([-1, 1]) * self.script.within_a_commit() / 2, 5)
+
+    # -------------------------------------------------------------------------------------- moves
+
+    def race(self):
+        """A cancel or a replacement comes when the message is due, and a kill may follow."""
+        key = self._new_key()
+        self._delay(key, delay_s=0.5)
+        self._step(
+            self._near(0.5), *self.chance.choice([("cancel", {"key": key}), self._change(key)])
+        )
+        if self.maybe(0.4):
+            self.add("operator", "kill", self.script.within_a_commit())
+        self._step(0.6, "cancel", {"key": key})
+
+    def fall_due_in_fault(self):
+        for _ in range(self.chance.choice([1, 3, 5])):
+            self._delay(self.chance.choice(["", self._new_key()]))
+        self.fault()
+
+    def change_in_fault(self):
+        key = self._new_key()
+        self._delay(key, delay_s=self.chance.choice([2.5, 8]))
+        for _ in range(2):
+            self._step(self.script.pause(), *self._change(key))
+            self.fault()
+
+    def kill_at_due_time(self):
+        """The broker is killed after the commit that routes messages, or after their packet."""
+        for _ in range(self.chance.choice([1, 3])):
+            self._delay("", topic=OF_VALVE, delay_s=0.5)
+        if self.plan.kind != "cluster" and self.maybe(0.5):
+            self.add("operator", "kill_after", 0.4, packet="PUBLISH", client=VALVE)
+        else:
+            self.add("operator", "kill", 0.4, commits=self.chance.choice([1, 1, 2]))
+        self.script.wait(1)
+
+    def miss_the_lamp(self):
+        """A message is overdue at a start, before the lamp has reconnected."""
+        self._delay("", topic=OF_LAMP, delay_s=1, qos=self.chance.choice([0, 1, 1]))
+        self.add("operator", self.chance.choice(["kill", "stop"]), 0.3, down_s=1.5)
+        self.script.wait(self.chance.choice([2, 9]))
+
+    def restore(self):
+        key = self._new_key()
+        self._delay(key)
+        self.add("operator", "back_up")
+        self._step(self.script.pause(), *self._change(key))
+        self.add("operator", "restore")
+        self._step(0.6, *self._change(key))
+
+    def ask_handlers(self):
+        """Messages tell the handlers to delay and cancel, in calls that may fail or be killed."""
+        chance, key = self.chance, self._new_key()
+        delays = [f"delay:{key}:{seconds}" for seconds in (0, 1, 4)]
+        orders = [*delays, "delay::1", f"cancel:{key}", f"cancel:{key}"]
+        for words in ([chance.choice(delays)], chance.sample(orders, chance.choice([1, 1, 2]))):
+            flaws = [chance.choice(self.script.flaws)] * self.maybe(0.3)
+            after_s = chance.choice([0.1, 1, self._near(1)])
+            message = {"topic": "cmd/a", "flaw": " ".join(flaws + words)}
+            self.add(self.sender, "publish", after_s, **message)
+            if self.maybe(0.4):
+                self.add("operator", "kill", 0, commits=chance.choice([1, 2, 3]))
+            elif self.maybe(0.3):
+                self.fault()
+
+
+class SilenceScript(_TimerScript):
+    """Sensors report, fall silent and return, while the broker has faults."""
+
+    def write(self):
+        chance, steps = self.chance, self.plan.steps
+        for name in SENSORS:
+            self.plan.clients[name] = {"listens": [], "version": chance.choice([4, 5])}
+            steps.insert(chance.randrange(len(steps)), self._report(name, 0.1))
+        filters = [["$events/active/#", 2], ["$events/silent/#", 2]]
+        self.listen(ALARMS, {"listens": filters}, chance.choice([0.2, 5]))
+        for _ in range(chance.choice([2, 4])):
+            name = chance.choice(SENSORS)
+            steps.append(Step(self.script.pause(), name, "stay", {"every_s": 60}))
+            for _ in range(chance.choice([0, 1, 1, 3])):
+                self.fault()
+            steps.append(self._report(name, chance.choice([0.1, 1.5, 2.2, 3.2, 9])))
+            if self.maybe(0.5):
+                self.fault()
+
+    def _report(self, name, after_s):
+        chance = self.chance
+        topic = chance.choice([f"beat/{name}"] * 3 + [f"beat/{name}/t"])
+        report = {"every_s": chance.choice([1, 1.8, 2.4]), "qos": chance.choice([0, 1, 1, 2])}
+        return Step(after_s, name, "stay", report | {"topic": topic})
