@@ -118,6 +118,10 @@ async def _read_beyond_the_head(read, subscription, after, head):
     return matched._replace(entries=[one for one in matched.entries if reader.granted(one) > 0])
 
 
+def _route_in_the_next_commit(route, release, pending):
+    release._committer.after(lambda: route(release, pending))
+
+
 MUTATIONS = {
     "suback-precedes-its-commit": Mutation(
         "broker_ext.sessions.subscriptions.Subscriptions._save",
@@ -195,6 +199,12 @@ MUTATIONS = {
         _read_beyond_the_head,
         "false-409",
         "followers",
+    ),
+    "due-message-is-routed-after-its-deletion": Mutation(
+        "broker_ext.timers.release.DelayedRelease._route",
+        _route_in_the_next_commit,
+        "lost-delay",
+        "delays",
     ),
     "handler-acknowledges-before-its-output": Mutation(
         "broker_ext.inline.publishing.LocalPublisher.publish",

@@ -46,6 +46,15 @@ def test_the_first_fixed_seeds_break_no_promise(simulate, kind):
     assert code == 0, printed
 
 
+@pytest.mark.campaign
+@pytest.mark.timeout(1800)
+@pytest.mark.promise("P22", "P23")
+def test_timers_keep_their_promises_through_faults(simulate):
+    """Few of the first fixed seeds have both timers."""
+    code, printed = simulate("1-150", "--having", "delays,silence")
+    assert code == 0, printed
+
+
 @pytest.mark.nightly
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("kind", SEEDS)

@@ -26,6 +26,7 @@ MESSAGE_BYTES_MAX = 200
 """No message of a world counts for more against ``max_delayed_bytes``."""
 STATES = (
     *(f"delay: {what}" for what in ("published", "published after a start", "replaced", "full")),
+    "delay: waits for a subscriber",
     *(f"delay: cancel {what} a race" for what in ("wins", "loses")),
 )
 
