@@ -46,7 +46,9 @@ class Change(NamedTuple):
 
     def __str__(self):
         key, delay = self.fact.key, self.fact.delay
-        return f"the cancel of {key}" if delay is None else f"message {delay.number} ({delay.topic})"
+        return (
+            f"the cancel of {key}" if delay is None else f"message {delay.number} ({delay.topic})"
+        )
 
     @property
     def earliest(self):
