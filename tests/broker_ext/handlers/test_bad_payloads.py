@@ -1,7 +1,10 @@
 """What operators and ``on_loss`` hear of a handler whose payloads do not fit."""
 
+from pathlib import Path
+
 import pytest
 
+from broker_ext.admin.health import Health
 from broker_ext.handlers.rejected_topics import IN_A_ROW_MIN
 from tests.broker_ext.inline.programs import add, dead_letters, idle, look, problems, publish
 from tests.support.mqtt import running
@@ -38,6 +41,8 @@ async def test_a_handler_is_failing_while_each_message_has_had_an_error(broker, 
     await publish(broker, *payloads)
     await idle(broker)
     assert (await look(broker)).state == state
+    (check,) = Health(broker.core, Path(), lambda: True)._handlers()
+    assert (check.reason == "all are working") == (state == "working")
 
 
 async def test_a_handler_is_failing_if_only_its_retries_have_run_since_a_restart(broker):
