@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import codecs
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from typing import Final
@@ -74,8 +75,9 @@ def _row(broker: Broker, message: WatchedMessage) -> responses.LiveMessage:
         "encoding": "utf-8",
         "payload": "",
     }
+    is_whole = len(message.payload) == message.payload_bytes  # a cut may split a character
     try:
-        row["payload"] = message.payload.decode()
+        row["payload"], _ = codecs.utf_8_decode(message.payload, "strict", is_whole)
     except UnicodeDecodeError:
         row["encoding"], row["payload"] = "base64", base64.b64encode(message.payload).decode()
     return row

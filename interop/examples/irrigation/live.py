@@ -45,7 +45,7 @@ async def live() -> AsyncIterator[Update]:
                 now = time.time()
                 readings = {
                     message.params["device"]: message.data
-                    for message in batch
+                    for message in sorted(batch, key=lambda one: one.data.measured)
                     if not message.retain and abs(now - message.data.measured) < LIVE_S
                 }
                 yield Update(now=now, readings=readings)

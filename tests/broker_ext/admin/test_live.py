@@ -298,3 +298,24 @@ async def test_the_dashboard_marks_a_gap_and_watches_again(broker, tmp_path, chr
             await page.shows("Watching #", LIVE)
             broker.core.router.publish(b"d", b"1", 0)
             await page.lists(["d", "c"], LIVE)
+
+
+async def test_the_dashboard_watches_again_after_a_silent_stream(broker, tmp_path, chromium):
+    gaps = f"document.querySelectorAll('{LIVE} td.warning').length"
+    async with visited(broker, tmp_path, chromium, "/#live") as (page, _):
+        await page.script(  # the page gives up before the next heartbeat, as at a frozen broker
+            "const set = setTimeout;"
+            "window.setTimeout = (run, ms, ...rest) => set(run, ms === 15000 ? 1000 : ms, ...rest)"
+        )
+        await page.click("Watch", LIVE)
+        await page.comes_true(f"{gaps} >= 2")
+
+
+async def test_text_stays_text_if_its_cut_splits_a_character(broker, tmp_path):
+    text = "x" * (PAYLOAD_BYTES_MAX - 1) + "é"
+    async with admin_listener_of(broker, tmp_path) as operator, watching(operator, "#") as stream:
+        broker.core.router.publish(b"whole", text.encode()[-3:-1], 0)
+        broker.core.router.publish(b"cut", text.encode(), 0)
+        whole, cut = await stream.through("cut")
+    assert (whole["encoding"], cut["encoding"]) == ("base64", "utf-8")
+    assert cut["payload"] == text[:-1]
