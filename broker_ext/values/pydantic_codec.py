@@ -7,6 +7,7 @@ would decode ``Base64Bytes`` twice. So this module changes those nodes of the ty
 """
 
 from collections.abc import Callable
+from dataclasses import MISSING
 from decimal import Decimal
 from functools import partial
 from typing import Any, Final, get_args
@@ -16,7 +17,7 @@ import pydantic
 from pydantic_core import SchemaSerializer, SchemaValidator, core_schema
 
 from broker_ext.values.msgspec_codec import PADDING
-from broker_ext.values.type_parts import generic_bases, has_fields, is_model
+from broker_ext.values.type_parts import fields_of, generic_bases, has_fields, is_model
 
 type _Node = dict[str, Any]
 
@@ -48,6 +49,8 @@ class PydanticReader:
         for part in parts:
             if has_fields(part) and not is_model(part):
                 _check_bases(part)
+                if not hasattr(part, "__post_init__"):
+                    _check_defaults(part)
         self._validator = SchemaValidator(_changed(_schema_of(kind), _for_reading))
 
     def read_json(self, payload: bytes) -> object:
@@ -66,11 +69,16 @@ class PydanticReader:
             raise ValueError(_reason(error)) from None
 
 
-def writer_of(kind: type, by_value: Callable[[object], object]) -> Callable[[object], bytes]:
+def writer_of(
+    kind: type, parts: list[Any], by_value: Callable[[object], object]
+) -> Callable[[object], bytes]:
     """Return the function that writes a class that is no model. Raises TypeError or NameError.
 
     by_value: returns the dicts, lists and single values that stand for a value in JSON.
     """
+    for part in parts:
+        if not is_model(part):
+            _check_defaults(part)
     schema = _schema_of(kind, arbitrary_types_allowed=True)
     to_json = SchemaSerializer(_changed(schema, partial(_for_writing, by_value))).to_json
 
@@ -93,6 +101,15 @@ def _schema_of(kind: Any, *, arbitrary_types_allowed: bool = False) -> Any:
     except pydantic.PydanticUserError as error:
         raise TypeError(error.message) from None
     return adapter.core_schema
+
+
+def _check_defaults(kind: Any) -> None:
+    """Refuse a field that pydantic would neither set nor write."""
+    for field in fields_of(kind):
+        if not field.init and field.default is MISSING and field.default_factory is MISSING:
+            raise TypeError(
+                f"{kind.__qualname__}.{field.name} has init=False, so give it a default"
+            )
 
 
 def _check_bases(kind: type) -> None:

@@ -21,6 +21,10 @@ from typing import (
 import msgspec
 
 _PYDANTIC_PACKAGES: Final = frozenset({"pydantic", "annotated_types"})
+_CHECK_MODULES: Final = frozenset(
+    {"annotated_types", "pydantic.functional_validators", "pydantic._internal._fields"}
+)
+"""Where the base classes of limits and validators are defined."""
 
 
 def members_of(kind: Any) -> Iterator[Any]:
@@ -117,6 +121,17 @@ def is_of_pydantic(part: object) -> bool:
         or hasattr(part, "__pydantic_config__")
         or _is_pydantic_object(part)
     )
+
+
+def is_check(part: Any) -> bool:
+    """Return whether a part is a limit or a validator of pydantic, which only reading applies."""
+    if not _is_pydantic_object(part):
+        return False
+    if hasattr(part, "serialization_alias"):  # a Field()
+        return not (part.serialization_alias or part.exclude or getattr(part, "exclude_if", None))
+    if hasattr(part, "decorator_info"):  # a decorated method
+        return "Validator" in type(part.decorator_info).__name__
+    return any(base.__module__ in _CHECK_MODULES for base in type(part).__mro__)
 
 
 def _is_pydantic_object(part: object) -> bool:

@@ -308,3 +308,35 @@ def test_the_values_of_numpy_are_like_those_of_python():
         encode_payload(numpy.float32("nan"))
     with pytest.raises(TypeError, match="datetime64"):
         encode_payload(numpy.datetime64(1, "ns"))
+
+
+@dataclass
+class Dimmer:
+    level: Annotated[float, pydantic.Field(ge=0), pydantic.AfterValidator(abs)]
+    price: pydantic.condecimal(ge=0)
+    room: pydantic.constr(max_length=9) = "hall"
+    crc: int = field(init=False)
+
+    def __post_init__(self):
+        self.crc = 250
+
+    @pydantic.field_validator("level")
+    @classmethod
+    def _unchanged(cls, value):
+        return value
+
+
+def test_limits_and_validators_change_no_published_value():
+    payload, _ = encode_payload(Dimmer(21, Decimal("2.50")))
+    assert payload == b'{"level":21,"price":2.50,"room":"hall","crc":250}'
+
+
+def test_a_computed_field_that_pydantic_would_leave_out_is_refused():
+    @dataclass
+    class Aliased:
+        level: Annotated[int, pydantic.Field(alias="lvl")]
+        crc: int = field(init=False)
+
+    for use in (lambda: encode_payload(Aliased(5)), lambda: decoder_of(Aliased)):
+        with pytest.raises(TypeError, match="crc has init=False, so give it a default"):
+            use()
