@@ -71,6 +71,10 @@ export function Live() {
     event.preventDefault();
     start({ filter: event.target.elements.live_filter.value.trim() || "#" });
   };
+  const stop = ({ currentTarget: button }) => {
+    button.form.querySelector("button").focus(); // a disabled button would lose the keyboard's focus
+    start(null);
+  };
   const progress = paused ? `Paused, with ${plural(live.total - total, "newer message")}` : `${plural(total, "message")} so far${total > ROWS ? `, of which the newest ${count(ROWS)} are shown` : ""}`;
   return html`
     <section aria-labelledby="live">
@@ -79,8 +83,8 @@ export function Live() {
         <form class="ask" onSubmit=${submit}>
           <input name="live_filter" placeholder="Topic filter, or # for all" aria-label="Topic filter of live messages" />
           <button>Watch</button>
-          <button type="button" class="pause" aria-disabled=${!watch} onClick=${() => watch && setPaused(paused ? null : live)}>${paused ? "Resume" : "Pause"}</button>
-          <button type="button" aria-disabled=${!watch} onClick=${() => start(null)}>Stop</button>
+          <button type="button" class="pause" disabled=${!watch} onClick=${() => setPaused(paused ? null : live)}>${paused ? "Resume" : "Pause"}</button>
+          <button type="button" disabled=${!watch} onClick=${stop}>Stop</button>
         </form>
       </div>
       <p role="status" class="warning"><${Sentence} text=${live.failure ?? ""} /></p>
