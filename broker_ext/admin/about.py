@@ -7,9 +7,10 @@ from broker_ext.admin.declaration import OperationContext
 
 
 async def about(parts: OperationContext) -> responses.About:
-    """Get the version of the broker, and its uptime. A standby answers for itself."""
+    """Get the broker's version, uptime and data directory. A standby answers for itself."""
     uptime_s = int(parts.broker.clock.monotonic() - parts.started_s)
-    return {"version": release(), "uptime_s": uptime_s}
+    data = str(parts.broker.settings.commands_data)
+    return {"version": release(), "uptime_s": uptime_s, "data": data}
 
 
 @cache

@@ -3,7 +3,6 @@
 The broker cannot do so, because the operator may see its data directory under another path.
 """
 
-import shlex
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -13,7 +12,7 @@ import typer
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.config.data_directory import default_data
-from broker_ext.system.commands import COMMAND, command
+from broker_ext.system.commands import COMMAND, command, located
 
 if TYPE_CHECKING:
     from broker_ext.admin.responses import ParkedRow, ProblemRow, QueueRow
@@ -30,18 +29,18 @@ def data_option(data: Path) -> list[str]:
 def locate_commands(problems: Iterable[ProblemRow], data: Path) -> None:
     """Add the data directory to each command in the texts of some problems."""
     for problem in problems:
-        problem["text"] = _located(problem["text"], data)
+        problem["text"] = with_data(problem["text"], data)
 
 
 def locate_cures(parked: Iterable[ParkedRow], data: Path) -> None:
     """Add the data directory to the command in the advice for each parked backlog."""
     for backlog in parked:
-        backlog["advice"] = _located(backlog["advice"], data)
+        backlog["advice"] = with_data(backlog["advice"], data)
 
 
-def _located(text: str, data: Path) -> str:
-    option = shlex.join(data_option(data))
-    return COMMAND.sub(lambda found: f"`{found[1]} {option}`", text) if option else text
+def with_data(text: str, data: Path) -> str:
+    """Add the data directory to each command in a text, unless this shell finds it anyway."""
+    return text if data == default_data() else located(text, data.absolute())
 
 
 def leave_out_commands(problems: Iterable[ProblemRow]) -> None:

@@ -3,6 +3,7 @@
 import typer
 
 from broker_ext.admin.client import readiness
+from broker_ext.cli.advice import with_data
 from broker_ext.cli.checks import check_line
 from broker_ext.cli.options import DataOption, JsonOption
 from broker_ext.cli.printing import print_json
@@ -22,6 +23,6 @@ def health(data: DataOption = DEFAULT_DATA, as_json: JsonOption = False) -> None
         print_json(found)
     else:
         for check in found["checks"]:
-            typer.echo(check_line(check))
+            typer.echo(with_data(check_line(check), data))
     if not found["ready"]:
         raise typer.Exit(1)

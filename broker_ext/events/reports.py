@@ -160,7 +160,7 @@ class Reports:
         try:
             await self._configure(filters)
         except RecordDamaged as error:
-            log.error("deletions are not published: %s; see amqtt-durable check", error)  # noqa: TRY400
+            log.error("deletions are not published: %s; see `amqtt-durable check`", error)  # noqa: TRY400
 
     async def note_restore(self, states: Sequence[bytes], *, publishes_gap: bool) -> None:
         """Note, once for each new generation, which messages the old generation may have sent.
@@ -359,7 +359,7 @@ class Reports:
                 return await self._pages.of_backlog(due)
             report = await self._kept.take(due)
         except RecordDamaged as error:
-            log.error("receipts are lost: %s; see amqtt-durable check", error)  # noqa: TRY400
+            log.error("receipts are lost: %s; see `amqtt-durable check`", error)  # noqa: TRY400
             return True
         except StoreError:
             self._must_commit = True  # some receipts may already be on the page

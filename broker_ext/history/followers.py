@@ -72,7 +72,7 @@ async def expire_unconfigured(router: Router, prefix: bytes, names: Container[st
             await acquire(router, *owner, create=False, expiry_s=UNUSED_S, login=stored.login)
         except RecordDamaged as error:
             # A traceback would not help to find damage on the disk.
-            log.error("a %s cannot be read: %s; see amqtt-durable check", kind, error)  # noqa: TRY400
+            log.error("a %s cannot be read: %s; see `amqtt-durable check`", kind, error)  # noqa: TRY400
             continue
         await committer.apply(Detach(stored.id, incarnation, committer.clock.now_ms()))
         log.warning(

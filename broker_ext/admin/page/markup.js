@@ -28,14 +28,24 @@ function shown(node, kept) {
 
 export const html = (...parts) => shown(template(...parts));
 
-// Backticks within a word, such as a topic, are not markup.
-const COMMAND = /(^|[ (])`([a-z][\w .:='$/-]*)`(?=$|[ .,;:)])/g;
+// Backticks within a word, such as a topic, are not markup. A command may have quoted names.
+const COMMAND = /(^|[ (])`([a-z][\w .:='$/-]*|amqtt-durable (?:[\w .:=@%+,/-]|'[^']*'|"'")+)`(?=$|[ .,;:)])/g;
+const NEEDS_DATA = /^amqtt-durable (?!(docs|keygen|passwd|serve)\b|.* --data )/; // as in system/commands.py
+
+let dataOption = "";
+
+/** Make the commands on the page work in any shell of the broker's host. */
+export function setDataDirectory(data) {
+  dataOption = ` --data ${/^[\w.:=@%+,/-]+$/.test(data) ? data : `'${data.replaceAll("'", `'"'"'`)}'`}`;
+}
+
+const located = (code) => NEEDS_DATA.test(code) ? code + dataOption : code;
 
 /** A sentence of the broker, which puts commands and options in backticks. */
-export const Sentence = ({ text }) => text.split(COMMAND).map((part, i) => i % 3 === 2 ? html`<code>${part}</code>` : escaped(part));
+export const Sentence = ({ text }) => text.split(COMMAND).map((part, i) => i % 3 === 2 ? html`<code>${located(part)}</code>` : escaped(part));
 
 /** Return such a sentence for a tooltip, which cannot have markup. */
-export const plain = (text) => text.replace(COMMAND, '$1"$2"');
+export const plain = (text) => text.replace(COMMAND, (_, before, code) => `${before}"${located(code)}"`);
 
 /** A client id, user or topic in a table. On a wide screen a long name is truncated, and its tooltip shows the full name. */
 export const Name = ({ text, href }) => href
