@@ -17,11 +17,12 @@ def add_dead_letter(
     """Store a dead letter with the open batch, and count it.
 
     client: the bridge's session.
-    why: for the log.
+    why: for the log and the dead letter. It must not contain the payload.
     """
     assert client.record is not None
     metrics.dead += 1
     if metrics.dead.bit_count() == 1:  # the 1st, 2nd, 4th, ...
         name = client.id.removeprefix(BRIDGE_PREFIX).decode()
         log.warning("bridge %r: dead letter %d since the start: %s", name, metrics.dead, why)
-    client.record.add_dead_letter(DeadLetter(message, failure, client.committer.clock.now_ms()))
+    now_ms = client.committer.clock.now_ms()
+    client.record.add_dead_letter(DeadLetter(message, failure, now_ms, said=why.encode()))

@@ -305,6 +305,7 @@ class DeadLetter(NamedTuple):
 
     message: the message, which keeps its offset.
     erase: keep no body.
+    said: the receiver's reason, which is kept with the body.
     """
 
     message: Entry
@@ -312,6 +313,7 @@ class DeadLetter(NamedTuple):
     at_ms: int
     attempts: int = 0
     erase: bool = False
+    said: bytes = b""
 
 
 # ------------------------------------------------------------------------------ operations

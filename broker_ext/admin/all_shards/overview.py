@@ -106,9 +106,7 @@ async def losses(shards: ShardSet, given: Result) -> Result:
     reports = await shards.ask_all("losses", given)
     largest = max(reports.results.values(), key=itemgetter("largest_bytes"))
     recent = [row for rows in reports.each("recent") for row in rows]
-    certain = [
-        one for one in reports.each("last") if one["client_id"] and one.get("is_certain", True)
-    ]
+    certain = [one for one in reports.each("last") if one["client_id"] and one["is_certain"]]
     return reports.marked(
         {
             "last": _first(certain or reports.each("last"), lambda one: -one["at_ms"]),
@@ -120,8 +118,7 @@ async def losses(shards: ShardSet, given: Result) -> Result:
             "largest_bytes": largest["largest_bytes"],
             "counted_ms": min(reports.each("counted_ms")),
             "recent": listed(map(LossCandidate.of_row, recent)),
-            # a shard with an older release reports none
-            "parked": [row for one in reports.results.values() for row in one.get("parked", ())],
+            "parked": [row for rows in reports.each("parked") for row in rows],
             "dropped": total(reports.each("dropped")),
         }
     )

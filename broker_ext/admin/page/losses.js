@@ -6,9 +6,8 @@ import { ClientName } from "./problems.js";
 import { Missing } from "./shards.js";
 import { useSorting } from "./table.js";
 
-// A shard with an older release sends no cause.
-export const cause = ({ reason, cause: text = reason, times, is_certain }) => (
-  `${is_certain === false ? "possible loss, " : ""}${text}${times ? ` (${count(times)} times)` : ""}`
+export const cause = ({ cause: text, times, is_certain }) => (
+  `${is_certain ? "" : "possible loss, "}${text}${times ? ` (${count(times)} times)` : ""}`
 );
 
 /** The clients that had published the most when a limit deleted a backlog. */
@@ -22,7 +21,7 @@ const Parked = ({ parked }) => parked.map(({ kind, name, messages, deadline_ms, 
     ${" "}<${Sentence} text=${advice} />
   </p>`);
 
-export function Losses({ recent, parked = [], dropped, missing_shards }) {
+export function Losses({ recent, parked, dropped, missing_shards }) {
   const { head, sorted } = useSorting([
     { title: "Subscriber", by: (one) => one.client_id },
     { title: "When", by: (one) => one.at_ms },

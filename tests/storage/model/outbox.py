@@ -186,6 +186,7 @@ class OutboxModel:
             due_ms=letter.at_ms,
             ended_ms=letter.at_ms,
             failure=letter.failure,
+            said=b"" if letter.erase else letter.said[:SAID_BYTES_MAX],
         )
         self._put(self._of().messages, message.id, Kept(message, b"", b""))
 
