@@ -74,6 +74,7 @@ class SinkFigures:
     lost: Claims whose lease was gone when they were settled or extended.
     bytes: The size of the delivered payloads.
     last_done_ms: When the sink last delivered a message, or 0 if it never did.
+    last_dead_ms: Likewise, when a message last became a dead letter.
     last_failure: The class and description of the last failure, or "" if there was none.
     """
 
@@ -89,6 +90,7 @@ class SinkFigures:
     gaps: int = 0
     bytes: int = 0
     last_done_ms: int = 0
+    last_dead_ms: int = 0
     last_failure: str = ""
 
 

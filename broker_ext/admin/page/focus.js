@@ -2,6 +2,11 @@
 
 let focused, area;
 
+export function focusHeading(heading) {
+  heading?.setAttribute("tabindex", "-1");
+  heading?.focus({ preventScroll: true });
+}
+
 addEventListener("pointerdown", () => { focused = null; });
 addEventListener("focusin", ({ target }) => {
   focused = target;
@@ -10,7 +15,5 @@ addEventListener("focusin", ({ target }) => {
 
 new MutationObserver(() => {
   if (!focused || focused.isConnected || document.activeElement !== document.body) return;
-  const heading = (area?.isConnected ? area : document).querySelector("h2");
-  heading?.setAttribute("tabindex", "-1");
-  heading?.focus({ preventScroll: true });
+  focusHeading((area?.isConnected ? area : document).querySelector("h2"));
 }).observe(document.body, { childList: true, subtree: true });

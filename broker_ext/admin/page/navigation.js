@@ -4,6 +4,7 @@
 // #message/TOPIC?OFFSET traces a message.
 
 import { useEffect, useLayoutEffect, useState } from "./vendor/hooks.js";
+import { focusHeading } from "./focus.js";
 import { html } from "./markup.js";
 
 const SESSION = "#session/";
@@ -67,9 +68,17 @@ function firstPlace() {
   return placeAfter({ depth: 0, view: "overview", section: "overview", revisits: 0 });
 }
 
-/** Scroll to a section, and again as lists load, until the user takes over. Returns the function that ends this. */
+/** Move the focus to a section. Scroll to the section, and again as lists load, until the user takes over.
+    Returns the function that ends this. */
 function holdInView(id) {
-  const growth = new ResizeObserver(() => document.getElementById(id)?.scrollIntoView());
+  let isFocused = false;
+  const growth = new ResizeObserver(() => {
+    const heading = document.getElementById(id);
+    if (!heading) return;
+    if (!isFocused) focusHeading(heading);
+    isFocused = true;
+    heading.scrollIntoView();
+  });
   const end = () => growth.disconnect();
   growth.observe(document.body);
   for (const input of ["wheel", "pointerdown", "keydown"]) addEventListener(input, end, { once: true, passive: true });

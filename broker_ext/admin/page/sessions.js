@@ -3,10 +3,11 @@
 import { useState } from "./vendor/hooks.js";
 import { Age } from "./age.js";
 import { count, duration, size } from "./format.js";
-import { html, plain } from "./markup.js";
+import { html, Name, plain } from "./markup.js";
 import { Listing, useList } from "./paging.js";
 import { ClientName, problemNames } from "./problems.js";
 import { Search } from "./search.js";
+import { endsWithConnection } from "./session.js";
 import { useSorting } from "./table.js";
 
 const MOMENT_MS = 5000;
@@ -15,8 +16,9 @@ const PAGE = 50;
 const URGENT_MAX = 20;
 
 /** What the client would get if it reconnected now. */
-function Outlook({ outlook, isOnline, left_ms, near }) {
+function Outlook({ outlook, ends, isOnline, left_ms, near }) {
   if (!outlook) return html`<span class="soft">clean session</span>`;
+  if (ends) return html`<span class="soft">ends with its connection</span>`;
   if (!outlook.session_present) return html`<span class="loss" title=${outlook.text}>${isOnline ? "was reset" : "is reset"}</span>`;
   const verdict = { 200: "resumes", 409: "resumes unchecked", 410: "resumes after a gap" }[outlook.code];
   return html`<span class=${left_ms > 0 || near ? "loss" : "soft"} title=${outlook.text}>${verdict}${left_ms > 0 && ` for ${duration(left_ms)}`}${near && `, near ${near}`}</span>`;
@@ -28,14 +30,15 @@ const isAtRisk = (one) => Boolean(one.near_limit || one.loses_ms > 0 || one.now?
 function SessionStatus({ one, now }) {
   const problems = one.problems.map((problem, i) => html`${i > 0 && ", "}<span class="warning" title=${plain(problem.text)}>${problemNames(problem.kind).label}</span>`);
   if (problems.length > 0 && !isAtRisk(one)) return problems;
-  return html`${problems}${problems.length > 0 && "; "}<${Outlook} outlook=${one.now} isOnline=${one.connected} near=${one.near_limit} left_ms=${one.loses_ms && one.loses_ms - now} />`;
+  return html`${problems}${problems.length > 0 && "; "}<${Outlook} outlook=${one.now} ends=${endsWithConnection(one)} isOnline=${one.connected} near=${one.near_limit} left_ms=${one.loses_ms && one.loses_ms - now} />`;
 }
 
 /** Messages that were just sent to an online client do not count as a backlog. Those of a clean session have no age. */
 const isBehind = (one, now) => one.waits > 0 && (!one.connected || !one.oldest_ms || now - one.oldest_ms > MOMENT_MS);
 
-const columns = [
+const columns = (hasUser) => [
   { title: "Client", by: (one) => one.client_id },
+  hasUser && { title: "User", by: (one) => one.user },
   { title: "State", by: (one) => one.connected ? -Number.MAX_SAFE_INTEGER : -one.since_ms },
   { title: "Address", by: (one) => one.address },
   { title: "Backlog", by: (one, now) => isBehind(one, now) ? one.waits : 0, isNumber: true },
@@ -44,11 +47,12 @@ const columns = [
   { title: "Status" },
 ];
 
-function Row({ one, now }) {
+function Row({ one, hasUser, now }) {
   const hasBacklog = isBehind(one, now);
   return html`
     <tr>
       <th scope="row"><${ClientName} id=${one.client_id} /></th>
+      ${hasUser && html`<td><${Name} text=${one.user} /></td>`}
       <td class="short ${!one.connected ? "" : one.problems.length > 0 ? "warning" : "here"}">${one.connected ? "online" : `offline ${duration(now - one.since_ms)}`}</td>
       <td class="soft short">${one.address}</td>
       <td class="number" data-unit="queued">${hasBacklog ? count(one.waits) : ""}</td>
@@ -71,7 +75,7 @@ function Counts({ online, clean, offline, counted_ms, now }) {
 export function Sessions({ counts, now, isLong }) {
   const [{ search, user, state }, setTyped] = useState({});
   const isSearch = Boolean(search || user || state);
-  const sorting = useSorting(columns);
+  const sorting = useSorting(columns(Boolean(user)));
   const isShort = !isLong && !isSearch && !sorting.isSorted;
   const query = isSearch ? { search, user_search: user, state: state || null } : {};
   const list = useList("sessions", query, isShort ? URGENT_MAX : PAGE, sorting);
@@ -94,7 +98,7 @@ export function Sessions({ counts, now, isLong }) {
       <${Listing} list=${list} now=${now} empty=${isSearch ? noMatch : undefined} more=${more}>
         <table>
           ${sorting.head}
-          <tbody>${rows.map((one) => html`<${Row} key=${one.client_id} one=${one} now=${list.loadedAt} />`)}</tbody>
+          <tbody>${rows.map((one) => html`<${Row} key=${one.client_id} one=${one} hasUser=${Boolean(user)} now=${list.loadedAt} />`)}</tbody>
         </table>
       <//>
     </section>`;
