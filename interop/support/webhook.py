@@ -11,7 +11,8 @@ SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"  # noqa: S105
 
 def post_alert(port, number):
     """Post a signed alert with this number as its id and payload, and return the HTTP status."""
-    body, now = json.dumps({"topic": "alerts/1", "payload": str(number)}), datetime.now(UTC)
+    body = json.dumps({"id": str(number), "topic": "alerts/1", "payload": str(number)})
+    now = datetime.now(UTC)
     headers = {
         "Webhook-Id": str(number),
         "Webhook-Timestamp": str(int(now.timestamp())),
