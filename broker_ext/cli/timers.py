@@ -34,7 +34,11 @@ def delayed(
     ] = None,
     cancel_number: Annotated[
         int | None,
-        typer.Option(min=1, metavar="N", help="Cancel the message with this number in the list."),
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="Cancel the message that has this number in the column `number`.",
+        ),
     ] = None,
     data: DataOption = DEFAULT_DATA,
     limit: LimitOption = 1000,

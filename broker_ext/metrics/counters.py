@@ -41,7 +41,7 @@ class DropReason(StrEnum):
     FORBIDDEN = "forbidden"
     """The ACL denies the topic, or has denied the subscription for longer than the grace period."""
     SUPERSEDED = "superseded"
-    """The topic has ``keep: latest`` and a newer message, or a recovered will is outdated."""
+    """The topic has ``keep: latest`` and a newer message, or a late will or delay is outdated."""
     TOO_LARGE = "too_large"
     """The message exceeds the subscriber's Maximum Packet Size."""
     NEVER_ACKNOWLEDGED = "undeliverable"

@@ -31,7 +31,10 @@ def test_a_message_becomes_due_in_real_time_and_after_advance_across_a_restart()
         assert valve.session_present_flags == [False]
         valve.settle()
         valve.disconnect()
-        running.restart()
+        running.stop()
+        with pytest.raises(RuntimeError, match="call it after start"):
+            running.advance("1h")
+        running.start()
         running.advance("25h")
         assert valve.connect().take(1) == [b"last"]
 

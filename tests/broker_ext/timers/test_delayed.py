@@ -238,6 +238,19 @@ async def test_a_waiting_message_precedes_a_later_one_of_its_topic(broker):
     assert await valve.payloads(2) == [b"first", b"second"]
 
 
+@pytest.mark.parametrize(("value", "received"), [("on", b"on"), ("", b"off")])
+async def test_a_waiting_message_does_not_follow_a_newer_retained_value(broker, value, received):
+    await delay(broker, "off", 10)
+    await restart(broker)
+    await after(broker, 10)
+    await broker.core.publisher.publish(encode_output("cmd/a", value, retain=True))
+    lamp = await broker.subscriber(b"lamp", b"cmd/a", clean=True)
+    await after(broker, 0)
+    assert await lamp.payloads(1) == [received]
+    await lamp.quiet()
+    assert (pending(broker), broker.core.metrics.superseded) == ([], len(value) > 0)
+
+
 async def test_the_wait_for_a_subscriber_ends_with_the_recovery_delay(broker):
     await delay(broker, "unheard", 10)
     await restart(broker)
