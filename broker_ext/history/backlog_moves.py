@@ -60,8 +60,8 @@ async def apply_plan(plan: RenamePlan, used: Iterable[str], mover: BacklogMover)
             if name not in plan.new_names:
                 mover.log.warning(
                     "%s %r may not be the same destination as the former %s of that name, whose "
-                    "backlog and dead letters are now kept as %r; to deliver them, give a %s that "
-                    "name",
+                    "backlog and dead letters are now kept as %r; to deliver them, give that name "
+                    "to a %s for their former receiver, because any account gets them under it",
                     *(mover.kind, name, mover.kind, spare, mover.kind),
                 )
     for old, new in plan.new_names.items():
