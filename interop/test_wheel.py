@@ -47,6 +47,7 @@ RUN_BY = {
     ),
     "cluster": (5, ["tests/broker_ext/cluster/test_manual.py"]),
     "containers": (2, [TUTORIAL, HOSTED]),
+    "dashboard": (1, [INLINE]),
     "delayed": (3, [INLINE]),
     "devices": (2, [PATH]),
     "edits": (
@@ -67,6 +68,7 @@ RUN_BY = {
     "frameworks": (4, [HOSTED, "interop/test_django.py"]),
     "handlers": (1, [INLINE]),
     "install": (2, [INSTALL]),
+    "irrigation": (4, ["interop/test_irrigation.py"]),
     "libraries": (1, ["interop/test_offline_member.py"]),
     "logins": (4, [PATH]),
     "metrics": (1, [CLI]),
@@ -82,7 +84,7 @@ RUN_BY = {
     "production": (7, [INSTALL, PATH]),
     "proxies": (1, [ACCESS, f"{BROWSER}::test_nginx_runs_as_the_manual_prints_it"]),
     "receiving": (5, [PATH, INLINE, MODEL]),
-    "replay": (1, [PATH]),
+    "replay": (2, [PATH, INLINE]),
     "shards": (4, ["tests/broker_ext/shards/test_manual.py"]),
     "silence": (2, [INLINE]),
     "sleeping": (
@@ -90,7 +92,7 @@ RUN_BY = {
         ["interop/test_sleeping_device.py::test_each_wake_gets_its_command_and_the_retained_flag"],
     ),
     "standalone": (3, ["interop/test_standalone.py"]),
-    "subscribe": (2, [INLINE]),
+    "subscribe": (3, [INLINE]),
     "testing": (4, [ACCESS, INLINE]),
     "tls": (1, [ACCESS]),
     "tokens": (1, [ACCESS]),

@@ -114,7 +114,7 @@ def _print_published(result: Published) -> None:
         typer.echo("published")
     elif result["offset"]:
         typer.echo(f"published, and stored at offset {result['offset']}")
-    elif result["has_online_subscribers"]:
+    elif result.get("is_sent"):
         typer.echo("published, and sent to its online subscribers")
     else:
         typer.echo(f"published, but {NOT_QUEUED[result['has_subscribers']]}")

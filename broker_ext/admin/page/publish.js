@@ -29,13 +29,13 @@ async function questionBefore({ topic, payload, retain, key }) {
   return retained && (payload ? [replacing(retained), "Replace"] : [deleting(retained), "Delete"]);
 }
 
-function Outcome({ topic, offset, has_subscribers, has_online_subscribers, shard, due_ms, replaced }) {
+function Outcome({ topic, offset, has_subscribers, is_sent, shard, due_ms, replaced }) {
   if (due_ms) return `Stored${replaced ? " in place of the key's pending message" : ""}, and due on ${time(due_ms)}.${has_subscribers ? "" : " The topic has no subscriber so far."}`;
   if (shard >= 0) return html`Published. <a href="#message/${encodeURIComponent(topic)}">Trace it</a>`;
   if (offset > 0) {
     return html`Published, and stored at offset ${count(offset)}. <a href="#message/${encodeURIComponent(topic)}?${offset}">Trace it</a>`;
   }
-  if (has_online_subscribers) return "Published, and sent to its online subscribers.";
+  if (is_sent) return "Published, and sent to its online subscribers.";
   const what = has_subscribers ? "not queued for any offline session" : "not queued: no online client subscribes to the topic, and no offline session with QoS 1 or 2";
   return `Published, but ${what}. Nothing is queued for a QoS 0 subscription.`;
 }

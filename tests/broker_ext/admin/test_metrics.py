@@ -20,7 +20,8 @@ from tests.support.mqtt import Broker
 def test_every_metrics_field_is_exported() -> None:
     labelled = {name for names in LABELLED.values() for name in names}
     assert {one.name for one in fields(Metrics)} == {*COUNTERS, *labelled, "resets", "sinks"}
-    told_elsewhere = {"fed", "released", "lost", "bytes", "last_done_ms", "last_failure"}
+    told_elsewhere = {"fed", "released", "lost", "bytes"}
+    told_elsewhere |= {"last_done_ms", "last_dead_ms", "last_failure"}
     assert {one.name for one in fields(SinkFigures)} == {*SINKS, *told_elsewhere}
 
 
