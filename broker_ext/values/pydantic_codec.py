@@ -71,15 +71,18 @@ class PydanticReader:
 
 def writer_of(
     kind: type, parts: list[Any], by_value: Callable[[object], object]
-) -> Callable[[object], bytes]:
-    """Return the function that writes a class that is no model. Raises TypeError or NameError.
+) -> Callable[[object], bytes] | None:
+    """Return the function that writes a class that is no model, or None if the class declares
+    nothing about writing. Raises TypeError or NameError.
 
     by_value: returns the dicts, lists and single values that stand for a value in JSON.
     """
+    schema = _schema_of(kind, arbitrary_types_allowed=True)
+    if not _declares_writing(schema):
+        return None
     for part in parts:
         if not is_model(part):
             _check_defaults(part)
-    schema = _schema_of(kind, arbitrary_types_allowed=True)
     to_json = SchemaSerializer(_changed(schema, partial(_for_writing, by_value))).to_json
 
     def write(value: object) -> bytes:
@@ -90,6 +93,18 @@ def writer_of(
         return json
 
     return write
+
+
+def _declares_writing(schema: Any) -> bool:
+    keys: list[str] = []
+
+    def note(node: _Node, config: _Node) -> _Node:
+        if not is_model(node.get("cls")):
+            keys.extend(key for key, value in (node | config).items() if value)
+        return node
+
+    _changed(schema, note)
+    return any(key.startswith(("ser_", "serializ", "computed_fields")) for key in keys)
 
 
 def _schema_of(kind: Any, *, arbitrary_types_allowed: bool = False) -> Any:

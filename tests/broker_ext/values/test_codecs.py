@@ -4,6 +4,7 @@ import json
 import sys
 import tracemalloc
 from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypedDict
 
@@ -329,6 +330,20 @@ class Dimmer:
 def test_limits_and_validators_change_no_published_value():
     payload, _ = encode_payload(Dimmer(21, Decimal("2.50")))
     assert payload == b'{"level":21,"price":2.50,"room":"hall","crc":250}'
+
+
+def test_types_and_configs_that_only_validate_change_no_published_value():
+    @pydantic.with_config(extra="forbid")
+    @dataclass
+    class Command:
+        level: float
+        run_for: timedelta
+        at: pydantic.AwareDatetime
+
+    payload, _ = encode_payload(
+        Command(80, timedelta(seconds=90), datetime(2027, 1, 5, tzinfo=UTC))
+    )
+    assert payload == b'{"level":80,"run_for":"PT90S","at":"2027-01-05T00:00:00Z"}'
 
 
 def test_a_computed_field_that_pydantic_would_leave_out_is_refused():
