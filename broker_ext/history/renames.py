@@ -5,7 +5,7 @@ destination can claim a backlog in three ways:
 
 - *Rename:* it has the account that the backlog had in the last run.
 - *Undo:* it has a name and an account that the backlog has had together, within the last week.
-- *Edit:* it has the name that the backlog had in the last run, and some of its topics.
+- *Edit:* it has the name that the backlog had in the last run.
 
 An undo or an edit changes the backlog's account, and so does not count while that account may still
 want the backlog. The strongest claim wins, and a tie moves nothing.
@@ -60,10 +60,6 @@ class DestinationProfile(NamedTuple):
     def filters(self) -> set[bytes]:
         """The local topic filters: a bridge's pattern follows its local prefix."""
         return {"".join((*one[2:3], one[0])).encode() for one in self.patterns}
-
-    def shares_topics(self, other: DestinationProfile) -> bool:
-        """Return whether a topic can match a filter of both."""
-        return any(overlap(*two) for two in product(self.filters, other.filters))
 
 
 class StoredBacklog(NamedTuple):
@@ -142,9 +138,9 @@ def plan_renames(
             return False
         if claim.has_account:  # an undo, while the name and the account may be unchanged
             return old in at_home and not latest.patterns <= now[new].patterns
-        # an edit, which may be for other topics, while another name may have got the account
+        # an edit, while another name may have got the account for the same topics
         heirs = (now[one] for one in now.keys() - at_home if has_account(latest, one))
-        return not latest.shares_topics(now[new]) or any(map(latest.shares_topics, heirs))
+        return any(overlap(*two) for one in heirs for two in product(latest.filters, one.filters))
 
     # The replacement of a removed destination gets the former name, and delivers both backlogs.
     merges = {
