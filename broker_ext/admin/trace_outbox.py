@@ -82,7 +82,7 @@ async def handler_outcome(
             why = "the message was queued at the last stop, and comes next"
         if copy.reissue_of:
             why = f"dead letter {copy.reissue_of} was reissued, and {why}"
-        return TracedOutcome(outcome, f"{why}: see `outbox show {copy.id}`", copy.id)
+        return TracedOutcome(outcome, f"{why}: see `amqtt-durable outbox show {copy.id}`", copy.id)
     return of_session
 
 
