@@ -315,4 +315,4 @@ def test_no_broker_for_a_script(deployment, page, name):
     text = block_with(page, f"# {name}").replace("/var/lib/amqtt-durable", "data")
     deployment.write("program.py", text)
     assert deployment.python("program.py").wait(TIMEOUT_S) != 0
-    assert re.search("StoreUnavailable|ConnectionRefusedError", deployment.log())
+    assert re.search("no broker is running|ConnectionRefusedError", deployment.log())

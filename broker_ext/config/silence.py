@@ -38,8 +38,10 @@ def _rule(name: str, period: Any) -> SilenceRule:
         raise ValueError(f"silence has {name!r}; only handlers have named levels, so write +")
     try:
         seconds = seconds_of(f"silence: {name!r}", period)
-    except TypeError as error:
-        raise ValueError(str(error)) from None
+    except TypeError, ValueError:
+        raise ValueError(
+            f"silence: {name!r} must be seconds, or a time such as 90s, 15m, 12h, 7d"
+        ) from None
     if not 1 <= seconds <= PERIOD_S_MAX:
         raise ValueError(f"silence: {name!r} is {seconds:g} s; it must be 1 s to 10 years")
     return SilenceRule(encoded, round(seconds * 1000))

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -25,7 +25,8 @@ def locating_commands(data: Path) -> Iterator[None]:
 def locate_record(record: logging.LogRecord) -> bool:
     """Filter a record. With several brokers in a process, nothing tells whose record it is."""
     if len(_directories) == 1 and record.levelno >= logging.WARNING:
-        message = record.getMessage()
-        if (completed := located(message, _directories[0])) != message:
-            record.msg, record.args = completed, ()
+        with suppress(Exception):  # a plugin's bad format, which the log's handler reports
+            message = record.getMessage()
+            if (completed := located(message, _directories[0])) != message:
+                record.msg, record.args = completed, ()
     return True

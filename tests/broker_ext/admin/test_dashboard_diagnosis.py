@@ -96,7 +96,7 @@ async def test_a_bridge_that_is_down_shows_its_backlog_and_the_cause(tmp_path, c
                     page.shows("up cannot deliver: 2 messages queued.", ".verdict.loss")
                     page.shows("1 online (1 clean)\n0 offline", "section:has(#sessions)")
                     page.click("up")
-                    ((name, address, backlog, state),) = page.rows("section:has(#sinks)")
+                    ((name, address, backlog, _, state),) = page.rows("section:has(#sinks)")
                     assert (name, address, backlog) == ("up", f"mqtt://127.0.0.1:{port}", "2")
                     assert state.startswith("failing for ")
                     assert state.endswith(broker.core.bridges.bridges[0].trouble)
@@ -116,7 +116,8 @@ async def test_the_dashboard_lists_handlers_and_shows_commands_as_code(broker, t
             page.click("Delivery")
             page.shows("Dead letters", "#letters")
             rows = page.rows("section:has(#handlers)")
-            assert rows == [[EVIL, "working, with retries", "3", "1", "1", "2"]]
+            state = "working, with retries\n\nLast exception: ValueError"
+            assert rows == [[EVIL, state, "3", "1", "1", "2"]]
             assert page.text("#sinks") == ""
             page.click("Messages")
             page.type("what", "s/1")
