@@ -121,6 +121,8 @@ def _waits_until(evidence, change):
 
 def of_changes(evidence, changes):
     """Check the changes of some keys, which no other change uses."""
+    if not changes:  # a world without delays may have clients of the same names
+        return
     arrivals, by_key = defaultdict(list), defaultdict(list)
     for link in (*evidence.links.get(VALVE, ()), *evidence.links.get(LAMP, ())):
         for arrival in link.arrivals:
