@@ -38,11 +38,14 @@ GOALS: Final = {
     "pending: MB": "≤ 70",
     "active sources: MB": "≤ 70",
     "silent sources: MB": "≤ 70",
+    "unwatched sources: MB": "",
     "no timers: idle CPU, %": "",
     "pending: idle CPU, %": "as without timers",
     "active sources: idle CPU, %": "as without timers",
     "silent sources: idle CPU, %": "as without timers",
 }
+PERIODS: Final = {"active": "1d", "silent": "1s", "unwatched": ""}
+"""By the state of the sources. Unwatched ones show what the traffic alone adds to the caches."""
 
 type Figures = dict[str, float]
 type Go = Callable[[], None]
@@ -115,7 +118,7 @@ async def _delaying_program(run: Run, broker: DurableBroker, go: Go) -> Figures:
 async def _watching_program(state: str, run: Run, broker: DurableBroker, go: Go) -> Figures:
     reports, has_all = 0, asyncio.Event()
 
-    @broker.handler("reports", f"$events/{state}/#")
+    @broker.handler("reports", "sensors/+" if state == "unwatched" else f"$events/{state}/#")
     async def count(_message: InlineMessage) -> None:
         nonlocal reports
         reports += 1
@@ -209,8 +212,8 @@ def measure_delays(run: Run) -> Figures:
 
 
 def measure_sources(run: Run, state: str) -> Figures:
-    """Return the cost of sources that have each published once, and are "active" or "silent"."""
-    silence = {"sensors/+": "1d" if state == "active" else "1s"}
+    """Return the cost of sources that have each published once."""
+    silence = {"sensors/+": period} if (period := PERIODS[state]) else {}
     work = partial(_watching_program, state)
     with _started(work, run, silence=silence, max_silence_sources=run.size) as (program, port):
         link = Link(port, "gateway", clean=True)
@@ -232,10 +235,11 @@ def main() -> None:
     runs = [
         Run(one, size, arguments.seconds) for one in arguments.stores for size in arguments.sizes
     ]
-    columns = [
-        measure_delays(run) | measure_sources(run, "active") | measure_sources(run, "silent")
-        for run in runs
-    ]
+    columns = []
+    for run in runs:
+        columns.append(measure_delays(run))
+        for state in PERIODS:
+            columns[-1] |= measure_sources(run, state)
     rows = [[name, *(number(one[name]) for one in columns), goal] for name, goal in GOALS.items()]
     print(table(["", *(f"{run.store}, {run.size:,}" for run in runs), "goal"], rows))
 
