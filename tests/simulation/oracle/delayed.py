@@ -222,10 +222,11 @@ class _Key:
             one.is_present for one in links if one.is_accepted and one.opened > subscription.asked
         )
         is_restored = any(one.made < subscription.granted < one.at for one in time.restores)
-        is_undisturbed = not time.has_trouble(
-            max(message.earliest, subscription.asked) - 0.1, until
-        )
-        if not is_kept or is_restored or not (delay.qos or is_undisturbed):
+        since = max(message.earliest, subscription.asked)
+        is_online = any(one.opened <= since and until <= one.alive for one in links)
+        takes_qos0 = is_online or False not in time.values("queue_qos0")
+        is_undisturbed = not time.has_trouble(since - 0.1, until)
+        if not is_kept or is_restored or not (delay.qos or (takes_qos0 and is_undisturbed)):
             return inf
         evidence.reached["delay: waits for a subscriber"] += subscription.asked > message.latest
         return until
