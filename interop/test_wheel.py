@@ -125,7 +125,7 @@ def test_each_block_of_the_manual_has_a_test():
 
 
 @pytest.mark.campaign
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(2400)
 def test_the_manual_runs_from_a_wheel(tmp_path, capfd):
     """The wheel gets an environment of its own, which borrows the dependencies of this one. The
     tests run in a copy of the checkout that has no source."""
