@@ -88,7 +88,8 @@ class HandlerCalls:
             return end.result.removeprefix("wrongly ")
         if self._is_stopping(end.at, STOPPING_S):
             return "kept"
-        if end.result in self.traits["wait_on"]:
+        base = "StoreUnavailable" if end.result == "RequestNotApplied" else end.result
+        if base in self.traits["wait_on"]:
             return "waits"
         if len(got.together) > 1:
             return "halved"

@@ -130,8 +130,7 @@ class Program:
             self._end(unsettled, "TimeoutError" if is_late else "cancelled")
             raise
         except Exception as error:
-            kind = StoreUnavailable if isinstance(error, StoreUnavailable) else type(error)
-            self._end(unsettled, kind.__name__)
+            self._end(unsettled, type(error).__name__)
             raise
         self._end(unsettled, result)
         if result == "fatal":
