@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final
 
-from broker_ext.admin import responses
+from broker_ext.admin import timer_responses as responses
 from broker_ext.admin.arguments import PAGE_MAX, Unsigned, name_of, number_of
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.broker import Broker

@@ -15,7 +15,8 @@ from broker_ext.metrics.durations import duration_text
 from storage.system.timeline import date_text
 
 if TYPE_CHECKING:
-    from broker_ext.admin.responses import DelayedRow, SilentRow, Statistics
+    from broker_ext.admin.responses import Statistics
+    from broker_ext.admin.timer_responses import DelayedRow, SilentRow
 
 app = typer.Typer()
 

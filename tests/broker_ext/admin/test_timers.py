@@ -8,7 +8,7 @@ import jsonschema
 import msgspec
 import pytest
 
-from broker_ext.admin import responses, timers
+from broker_ext.admin import timer_responses, timers
 from broker_ext.admin.client import pages
 from broker_ext.admin.operations import Caller, Operations
 from broker_ext.config.silence import silence_rules
@@ -135,7 +135,7 @@ async def test_pages_and_traces_miss_no_message(broker, tmp_path, monkeypatch, s
             assert [row["number"] for row in found["delayed"]] == numbers
         traced = (await ask(tmp_path, "trace", topic="cmd/1"))["delayed"]
     assert (traced["count"], [row["number"] for row in traced["first"]]) == (12, odd[:10])
-    jsonschema.validate(traced, msgspec.json.schema(responses.TracedDelays))
+    jsonschema.validate(traced, msgspec.json.schema(timer_responses.TracedDelays))
 
 
 async def test_the_commands_delay_list_trace_and_cancel(broker, tmp_path):
