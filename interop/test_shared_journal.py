@@ -32,6 +32,7 @@ from interop.support.commander import (
 )
 from interop.support.fleet import FleetDevice, running
 from tests.releases.record import unpack
+from tests.support.device import Device
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_S, wait_until
 
@@ -141,7 +142,7 @@ def test_a_journal_of_each_release_keeps_its_commands(port, tmp_path, caplog, jo
             outcome(commander, "queued")
             assert [(one.id, str(one), one.in_flight) for one in commander.commands()] == [
                 ("delivered", "delivered", False),
-                ("dropped", "dropped (session_reset)", True),
+                ("dropped", "unknown (session_reset)", True),
                 ("unknown", "unknown (gap)", False),
                 ("accepted", "pending", False),
                 ("sent", "delivered", False),
@@ -157,6 +158,20 @@ def test_a_journal_of_a_later_release_is_refused(port):
         db.execute(f"PRAGMA user_version = {FORMAT + 1}")
     with pytest.raises(JournalError, match="newer release"):
         Commander("j.db", port=port)
+
+
+def test_an_mqtt_3_reply_names_the_id_in_its_topic_and_proves_the_delivery(port):
+    door = Device(port, "door")
+    door.paho.manual_ack_set(True)
+    with broker(port), door, Commander("j.db", port=port, replies="replies/#") as commander:
+        door.subscribe("cmd/door")
+        for name in "ab":
+            commander.send("door", "open", id=name, response_topic=f"replies/door/{name}")
+        door.take(2)
+        door.deliver("replies/other/b", "on another topic")
+        door.deliver("replies/door/a", "opened")
+        assert commander.reply("a", TIMEOUT_S) == b"opened"
+        assert [str(one) for one in commander.commands()] == ["delivered", "pending"]
 
 
 def test_the_first_reply_on_the_response_topic_is_kept_while_the_backend_is_offline(port):

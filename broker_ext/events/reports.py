@@ -59,8 +59,6 @@ from storage.api.reports import (
 )
 from storage.system.tasks import Tasks
 
-"""The reason for ending a connection, and the session that it created, if its CONNECT fails."""
-
 log = logging.getLogger("amqtt_durable.receipts")
 
 AGAIN_S: Final = 0.5

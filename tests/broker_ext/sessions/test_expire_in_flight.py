@@ -3,6 +3,7 @@
 import pytest
 
 from broker_ext.config.settings import read_settings
+from broker_ext.history.record import Record
 from broker_ext.wire import Properties, Property, Puback
 from tests.broker_ext.events.backend import OPTIONS, heard, listen, send
 from tests.support.mqtt import running
@@ -67,6 +68,28 @@ async def test_a_late_puback_settles_nothing_and_the_receipt_says_in_flight(topi
         outcomes = [(one["id"], one.get("reason"), one.get("in_flight")) for one in events]
         assert outcomes == [(b"open", "expired", True)]
         assert await (await broker.connect(b"locker")).payloads(1) == [b"next"]
+
+
+async def test_a_client_that_leaves_at_its_connack_causes_the_receipt(monkeypatch):
+    async with running(**OPTIONS) as broker:
+        await listen(broker)
+        locker = await broker.subscriber(b"locker", OWN)
+        await send(broker, b"cmd/1", b"lasting", expiry=60)
+        await send(broker, b"cmd/1", b"open", expiry=10)
+        await locker.publishes(2, ack=False)
+        await locker.cut()
+        broker.clock.advance(ms=10_000)
+
+        with monkeypatch.context() as patch:  # the client is gone before the sender's read ends
+            patch.setattr(Record, "read", lambda *_: None)
+            await (await broker.connect(b"locker")).disconnect()
+
+        events = await heard(broker, "delivered", "dropped")
+        outcomes = [(one["id"], one["reason"], one["in_flight"]) for one in events]
+        assert outcomes == [(b"open", "expired", True)]
+        locker = await broker.connect(b"locker")
+        assert await locker.payloads(1) == [b"lasting"]
+        await locker.quiet()
 
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
