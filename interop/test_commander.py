@@ -380,7 +380,7 @@ async def test_the_async_commander_awaits_many_outcomes_and_survives_a_timeout(p
 
 @pytest.mark.main_path
 def test_the_programs_of_the_manual_are_as_printed(port):
-    excerpt, retry, with_asyncio = blocks("commands", "python")
+    excerpt, retry, with_asyncio = blocks("commander", "python")
     assert excerpt in (Path(__file__).parent / "examples" / "commands.py").read_text()
     with broker(port):
         for program in (retry, retry, with_asyncio):

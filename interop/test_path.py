@@ -10,6 +10,7 @@ import shutil
 import signal
 import socket
 import sqlite3
+import subprocess
 import sys
 import time
 from contextlib import closing, contextmanager
@@ -39,7 +40,7 @@ class Reader:
         self.compared = 0
         self._terminals = terminals
         self._printed = ""
-        self._device = None
+        self._device = self._door = None
         self._replacements = {
             "/etc/": f"{root}/etc/",
             "/var/": f"{root}/var/",
@@ -74,12 +75,20 @@ class Reader:
             elif language == "text":
                 self._compare(block)
             else:  # test_inline_manual.py runs the statement, and test_troubles.py the model
-                assert language == "sql" or "(BaseModel)" in block, block
+                is_excerpt = block.startswith("await ")  # test_commands_manual.py runs it
+                assert language == "sql" or "(BaseModel)" in block or is_excerpt, block
+        if self._door is not None:
+            self._door.terminate()
+            assert self._door.communicate()[0].count("opening") == 1
+            self._door = None
 
     def _type(self, commands):
         if commands.endswith("heater.py\n") and "while True" in Path("heater.py").read_text():
             with Path("output").open("w") as output:
                 self._device = self._terminals.start(commands, output)
+        elif commands.startswith("python door.py"):
+            self._door = self._terminals.start(commands, subprocess.PIPE)
+            assert self._door.stdout.readline() == "subscribed\n"
         else:
             self._printed = self._terminals.type(commands)
 
@@ -213,4 +222,4 @@ def test_one_program_grows_from_the_tutorial_to_the_unit(terminals, tmp_path, mo
     attach_and_move_back(reader)
     stored = readings(tmp_path / "var/lib/backend/readings.db")
     assert stored == [("kitchen", value) for value in (18.5, 1, 22, 3)]
-    assert reader.compared == 9
+    assert reader.compared == 10

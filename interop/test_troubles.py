@@ -276,8 +276,8 @@ def test_bad_message_for_the_flask_panel(deployment):
 
 COMMANDERS = {
     "commands.py": example("commands.py"),
-    "open_orders": block_with("commands", "open_orders"),
-    "commander_asyncio.py": printed("commands", "commander_asyncio.py"),
+    "open_orders": block_with("commander", "open_orders"),
+    "commander_asyncio.py": printed("commander", "commander_asyncio.py"),
     "send_command.py": edit(printed("standalone", "send_command.py"), "dev-1", "dev-2"),
     "web_commands.py": example("web_commands.py"),
 }

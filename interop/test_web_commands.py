@@ -116,7 +116,7 @@ def test_each_command_arrives_once_and_every_worker_reports_it(server):
     shutil.copy(EXAMPLE, ".")
     Path("served.py").write_text(NAMING_ITS_WORKER)
     Path("broker.yaml").write_text(
-        blocks("commands", "yaml")[0] + "    access: {allow_anonymous: true}\n"
+        blocks("commander", "yaml")[0] + "    access: {allow_anonymous: true}\n"
     )
     mqtt_port, port = free_port(), free_port()
     serve = f"serve --config broker.yaml --bind 127.0.0.1:{mqtt_port} --admin off".split()
@@ -163,7 +163,7 @@ def test_each_command_arrives_once_and_every_worker_reports_it(server):
 
 def test_the_example_runs_as_the_manual_prints_it(monkeypatch):
     mqtt_port, port = free_port(), free_port()
-    start, use = (text.replace("8000", str(port)) for text in blocks("commands", "sh")[:2])
+    start, use = (text.replace("8000", str(port)) for text in blocks("commander", "sh")[:2])
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     with (
@@ -174,7 +174,7 @@ def test_the_example_runs_as_the_manual_prints_it(monkeypatch):
         path = "/commands/order-17"
         assert request(port, "GET", path)[0] == 404
         printed = subprocess.check_output(["sh", "-ec", use], text=True)
-        assert printed == blocks("commands", "json")[0].replace("\n", "")
+        assert printed == blocks("commander", "json")[0].replace("\n", "")
         assert request(port, "PUT", path, {"device": "dev-1", "payload": "close"})[0] == 409
         assert request(port, "PUT", path, {"device": "#", "payload": "open"})[0] == 422
         assert request(port, "DELETE", path)[0] == 204

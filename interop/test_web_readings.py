@@ -13,6 +13,7 @@ from uuid import uuid4
 
 import psycopg
 import pytest
+from fastapi import HTTPException
 
 from broker_ext.testing import BackgroundBroker
 from interop.examples import web_readings as example
@@ -39,7 +40,7 @@ def server():
 def database(server):
     """The server, without tables."""
     with psycopg.connect(server.address) as db:
-        db.execute("DROP TABLE IF EXISTS devices, readings, latest, commands")
+        db.execute("DROP TABLE IF EXISTS devices, readings, latest")
     return server
 
 
@@ -47,7 +48,7 @@ def database(server):
 def broker(database, monkeypatch):
     """The example's handlers, without logins."""
     monkeypatch.setenv("DATABASE_URL", database.address)
-    with BackgroundBroker.of(example.broker, login=None, receipts=["cmd/#"]) as broker:
+    with BackgroundBroker.of(example.broker, login=None) as broker:
         yield broker
 
 
@@ -116,7 +117,7 @@ def test_a_role_that_cannot_create_tables_uses_the_existing_tables(database, mon
         db.execute("CREATE ROLE backend LOGIN")
         db.execute("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO backend")
     monkeypatch.setenv("DATABASE_URL", database.address.replace("tester@", "backend@"))
-    with BackgroundBroker.of(example.broker, login=None, receipts=["cmd/#"]) as broker:
+    with BackgroundBroker.of(example.broker, login=None) as broker:
         broker.publish("sensors/boiler", "1")
         broker.handlers_idle()
     assert stored(database) == [1]
@@ -140,38 +141,29 @@ def outcome(broker, command):
     return tuple(broker.run(example.outcome(command)).values())
 
 
-def test_a_dropped_command_is_unknown_if_it_was_sent(broker):
+def test_a_repeated_request_sends_one_command_and_only_a_waiting_command_is_recalled(broker):
+    def refusal(call):
+        with pytest.raises(HTTPException) as refused:
+            broker.run(call)
+        return refused.value.status_code
+
     lamp = Device(broker.port, "lamp")
     lamp.paho.manual_ack_set(True)
     with lamp:
         lamp.subscribe("cmd/lamp")
-        sent = send(broker, "lamp")
-        lamp.take(1)
+        for _ in range(2):
+            assert broker.run(example.send_command("lamp", "on", "sent")) == {"id": "sent"}
+        assert refusal(example.send_command("lamp", "off", "sent")) == 409
+        lamp.settle()
+        assert lamp.payloads == [b"on"]
     wait_until(lambda: not broker.clients())
-    queued = send(broker, "lamp")
-    broker.forget("lamp")
-    wait_until(lambda: "pending" not in outcome(broker, sent) + outcome(broker, queued))
-    assert outcome(broker, sent) == ("unknown", "session_reset")
-    assert outcome(broker, queued) == ("dropped", "session_reset")
-
-
-def test_a_command_is_unknown_after_a_gap_or_when_overdue_until_its_receipt_arrives(
-    broker, database
-):
-    lamp = Device(broker.port, "lamp")
-    with lamp:
-        lamp.subscribe("cmd/lamp")
-    wait_until(lambda: not broker.clients())
-    before = send(broker, "lamp")
-    broker.new_generation()
-    wait_until(lambda: outcome(broker, before) == ("unknown", "gap"))
-    after = send(broker, "lamp")
-    assert outcome(broker, after) == ("pending", None)
-    database.rows("UPDATE commands SET due = now() RETURNING 1")
-    assert outcome(broker, after) == ("unknown", "no_receipt")
-    with lamp:
-        wait_until(lambda: outcome(broker, after) == ("delivered", None))
-    assert outcome(broker, before) == ("delivered", None)
+    recalled, queued = send(broker, "lamp"), send(broker, "lamp")
+    broker.run(example.recall(recalled))
+    assert (refusal(example.recall("sent")), refusal(example.recall("other"))) == (409, 404)
+    broker.advance("1h")
+    assert outcome(broker, "sent") == ("unknown", "expired")
+    assert outcome(broker, recalled) == ("dropped", "cancelled")
+    assert outcome(broker, queued) == ("dropped", "expired")
 
 
 def test_a_device_is_registered_commanded_and_revoked_after_a_start_without_the_database(

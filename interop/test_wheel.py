@@ -37,14 +37,15 @@ RUN_BY = {
     "attach": (7, [PATH]),
     "backup": (5, [CLI]),
     "batches": (1, [INLINE]),
-    "commands": (
+    "commander": (
         5,
         [
             "interop/test_commander.py::test_the_programs_of_the_manual_are_as_printed",
-            "interop/test_commands_manual.py",
+            "interop/test_commander_manual.py",
             "interop/test_web_commands.py::test_the_example_runs_as_the_manual_prints_it",
         ],
     ),
+    "commands": (5, [PATH, "interop/test_commands_manual.py"]),
     "cluster": (5, ["tests/broker_ext/cluster/test_manual.py"]),
     "containers": (2, [TUTORIAL, HOSTED]),
     "dashboard": (1, [INLINE]),

@@ -172,6 +172,8 @@ def test_docs_prints_a_page() -> None:
         ("timer", "delayed"),
         ("delay", "delayed"),
         ("silence", "silence"),
+        ("recall", "commands"),
+        ("rpc", "commands"),
     ],
 )
 def test_docs_finds_a_page_by_its_usual_name(name, page):

@@ -19,6 +19,7 @@ PATH: Final = (
     "receiving",
     "embedding",
     "devices",
+    "commands",
     "logins",
     "acl",
     "production",
@@ -29,7 +30,6 @@ SECTIONS: Final = {
     "Build": (
         "batches",
         "subscribe",
-        "commands",
         "delayed",
         "silence",
         "testing",
@@ -40,6 +40,7 @@ SECTIONS: Final = {
         "tokens",
         "webhooks",
         "followers",
+        "commander",
         "amqtt",
     ),
     "Run and grow": (
@@ -78,10 +79,11 @@ SECTIONS: Final = {
 """The pages of each part of the manual, in the order in which most readers need them."""
 PAGES: Final = tuple(page for pages in SECTIONS.values() for page in pages)
 ALIASES: Final = {
-    "backend": "commands",
+    "backend": "embedding",
     "batch": "batches",
     "checklist": "production",
     "clients": "devices",
+    "command": "commands",
     "dead-letters": "deadletters",
     "delay": "delayed",
     "durability": "guarantees",
@@ -96,13 +98,16 @@ ALIASES: Final = {
     "plugins": "followers",
     "protocol": "mqtt",
     "proxy": "proxies",
+    "recall": "commands",
     "receipts": "events",
     "renames": "edits",
     "restore": "backup",
     "resume": "devices",
     "retries": "handlers",
     "retry": "handlers",
+    "rpc": "commands",
     "security": "logins",
+    "send": "commands",
     "sessions": "mqtt",
     "sinks": "webhooks",
     "sqlalchemy": "irrigation",

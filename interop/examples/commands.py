@@ -1,9 +1,9 @@
-"""A backend that knows what became of every command, also after its own crash.
+"""A Commander that knows what became of every command, also after its own crash.
 
     python commands.py PORT DEVICE...
 
 sends "reboot" to cmd/DEVICE, and prints each outcome, first those that an earlier run left open.
-The broker needs
+On the broker's own host, `broker.send` is simpler. The broker needs
 
     plugins:
       amqtt.plugins.authentication.AnonymousAuthPlugin: {allow_anonymous: true}

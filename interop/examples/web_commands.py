@@ -1,10 +1,10 @@
-"""An HTTP API that sends commands to devices, and reports each outcome and reply.
+"""An HTTP API that sends commands with a Commander, and reports each outcome and reply.
 
     pip install fastapi uvicorn
     uvicorn web_commands:app --workers 4
 
 All workers share the journal beside this file. MQTT_PORT in the environment replaces 1883.
-The broker needs
+On the broker's own host, `broker.send` is simpler: see web_readings.py. The broker needs
 
     plugins:
       amqtt.plugins.authentication.AnonymousAuthPlugin: {allow_anonymous: true}

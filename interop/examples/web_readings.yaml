@@ -7,4 +7,3 @@ plugins:
   broker_ext.DurableSessionPlugin:
     access:
       acl_file: web_readings.acl
-    receipts: ["cmd/#"]

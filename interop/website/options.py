@@ -44,7 +44,7 @@ MOST_NEEDED = (
     ("session_expiry_interval", "Delete the sessions of retired devices. An option of amqtt."),
     ("max_bytes", "[Limit the disk space](retention.md#limits) of stored messages."),
     ("filters", "[Discard outdated messages](retention.md#discard-outdated-messages)."),
-    ("receipts", "Learn whether a device has received a [command](commands.md)."),
+    ("receipts", "Report [deliveries](events.md#receipts) to a backend on another host."),
     ("rate_limit", "[Slow down a device](access.md#rate-limits) that publishes too much."),
     ("admin", "Enable the [dashboard](dashboard.md), metrics and health checks."),
 )
