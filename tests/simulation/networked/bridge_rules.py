@@ -33,6 +33,7 @@ PARKED_LATE = cite("parked", "bridges", "Messages that a pattern still matches o
 LOST_CONNACK = cite(
     "lost CONNACK", "broker_ext/bridges/README.md", "With other brokers that loss is not recorded."
 )
+OTHER_TOPIC = cite("order between topics", "bridges", "ahead of newer messages on their topics")
 FIRST_CONNECTION = cite(
     "before the first connection", "bridges", "only when the bridge next connects"
 )
@@ -269,9 +270,28 @@ def excuse(bridged, finding, evidence):
         return ONE_FAILURE if _follows_a_culprit(bridged, evidence, message) else None
     if rule == "wrong-qos":
         return PATTERN_QOS if all(one.packet.qos == qos for one in message.arrivals) else None
-    if rule not in ("lost", "out-of-order"):
-        return None
-    return _why_late(bridged, message)
+    if rule == "out-of-order" and _is_overtaken_by_parked(bridged, evidence, finding):
+        return OTHER_TOPIC
+    return _why_late(bridged, message) if rule in ("lost", "out-of-order") else None
+
+
+def _is_overtaken_by_parked(bridged, evidence, finding):
+    """Whether only messages of other topics are early, which were parked while in flight.
+
+    The bridge releases the packet id of such a message at once, and some brokers pass a QoS 2
+    message on at its PUBREL. MQTT promises no order between topics [MQTT-4.6.0-6].
+    """
+    message = finding.message
+    early = [
+        one
+        for one in evidence.messages.values()
+        if one.sent > message.sent
+        and any(arrival.at < finding.at for arrival in one.arrivals_at(finding.client))
+    ]
+    is_possible = early and bridged.hub_options.get("releases_late")
+    return is_possible and all(
+        one.topic != message.topic and _parkings(bridged, one) for one in early
+    )
 
 
 def _parkings(bridged, message):
