@@ -134,13 +134,20 @@ class Attached(Hosted):
     async def _ask_program(self, ask, request, kind):
         """Record a call that a crash has caught on its way, because the broker counts that call."""
         sent, known = self._facts.tick(), len(self._facts)
-        try:
-            return await ask(request, kind)
-        except LinkLost:
+
+        def note():
             seen = {(one.handler, one.id) for one in self._facts[known:] if type(one) is Called}
             is_call = type(request) is CallRequest and not request.is_replay
             if is_call and (request.name, request.deliveries[0][0]) not in seen:
                 self._unseen += self._crashed_call(request, sent)
+
+        try:
+            return await ask(request, kind)
+        except LinkLost:
+            note()
+            raise
+        except GeneratorExit:  # the broker is killed, and the program may still get the call
+            self.world.loop.later(TRANSIT_S, note)
             raise
 
     def _crashed_call(self, request, at):
