@@ -283,6 +283,44 @@ class Timed(NamedTuple):
     call: int = 0
 
 
+class Command(NamedTuple):
+    """The arguments of ``send``. Another ``variant`` is another payload."""
+
+    device: str
+    topic: str
+    expiry_s: float = 0
+    delay_s: float = 0
+    response_topic: str = ""
+    variant: int = 0
+
+
+class Status(NamedTuple):
+    """What the broker reports of a command."""
+
+    state: str
+    reason: str
+    reply: bytes | None
+
+
+class Requested(NamedTuple):
+    """The program's call about the command ``id`` has ended. It began at ``since``.
+
+    verb: "send", "cancel", "status", "outcome", "reply", or "publish" for a plain message.
+    result: "stored", "cancelled", "too late" for a cancel, "reported" with a status, "interrupted"
+        by the end of its process, or that of an exception (``commands.program.ERRORS``).
+    call: the call of a handler that has made the request, which then has no result.
+    """
+
+    at: float
+    since: float
+    verb: str
+    id: str
+    command: Command | None
+    result: str
+    status: Status | None = None
+    call: int = 0
+
+
 class Skipped(NamedTuple):
     """The broker logs that a consumer continues after deleted messages (``history-pruned``)."""
 

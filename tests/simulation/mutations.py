@@ -15,6 +15,8 @@ from typing import NamedTuple
 
 import pytest
 
+from tests.simulation.oracle.command_calls import LOCKS
+
 
 class Mutation(NamedTuple):
     """One deliberate fault.
@@ -122,6 +124,19 @@ def _route_in_the_next_commit(route, release, pending):
     release._committer.after(lambda: route(release, pending))
 
 
+async def _forget_finished_ids(_, _finished, ids):
+    return [None] * len(ids)
+
+
+def _cancel_whatever_was_sent(cancel, commands, lookup):
+    cancel(commands, lookup)
+    return True
+
+
+def _take_any_reply(replied, commands, message):
+    return any(replied(commands, message._replace(origin=one.encode())) for one in LOCKS)
+
+
 MUTATIONS = {
     "suback-precedes-its-commit": Mutation(
         "broker_ext.sessions.subscriptions.Subscriptions._save",
@@ -205,6 +220,30 @@ MUTATIONS = {
         _route_in_the_next_commit,
         "lost-delay",
         "delays",
+    ),
+    "finished-command-is-sent-again": Mutation(
+        "broker_ext.inline.finished_commands.FinishedCommands.read",
+        _forget_finished_ids,
+        "command-twice",
+        "commands",
+    ),
+    "sent-command-is-cancelled": Mutation(
+        "broker_ext.inline.commands.ProgramCommands.cancel",
+        _cancel_whatever_was_sent,
+        "false-status",
+        "commands",
+    ),
+    "reply-of-another-client-counts": Mutation(
+        "broker_ext.inline.commands.ProgramCommands._replied",
+        _take_any_reply,
+        "false-status",
+        "commands",
+    ),
+    "plain-message-overtakes-a-command": Mutation(
+        "broker_ext.inline.commands.ProgramCommands._before_routing",
+        lambda _, commands, message: commands._replied(message),
+        "overtaken-command",
+        "commands",
     ),
     "handler-acknowledges-before-its-output": Mutation(
         "broker_ext.inline.publishing.LocalPublisher.publish",

@@ -55,6 +55,17 @@ def test_timers_keep_their_promises_through_faults(simulate):
     assert code == 0, printed
 
 
+@pytest.mark.campaign
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("kind", "last"), [("single", 160), ("handlers", 20), ("attached", 10), ("cluster", 15)]
+)
+def test_commands_keep_their_promise_through_faults(simulate, kind, last):
+    _, printed = simulate(f"1-{last}", "--kind", kind, "--having", "commands", "--reach")
+    assert re.search(r"^0 of \d+ worlds failed", printed, re.MULTILINE), printed
+    assert re.search(r"[1-9]\d* +send: repeated after a start", printed), printed
+
+
 @pytest.mark.nightly
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("kind", SEEDS)

@@ -49,6 +49,15 @@ def _packet(packet):
     return " ".join([name, *words, user.get("resume", "")]).rstrip()
 
 
+def _call_of_program(fact):
+    who = f"call {fact.call}" if fact.call else f"since {fact.since:.4f}, the program"
+    if type(fact) is kinds.Timed:
+        what = f"asks for {fact.delay}" if fact.delay else "cancels"
+        return f"{who} {what}, key '{fact.key}' {fact.result}"
+    what = f"{fact.verb} {fact.id} {fact.command or ''}".rstrip()
+    return f"{who} calls {what}: {fact.status or fact.result}"
+
+
 def _sentence(fact, links):
     match fact:
         case kinds.Sent() | kinds.Got():
@@ -58,10 +67,8 @@ def _sentence(fact, links):
             return f"{links[fact.link]:<11} is {fact.how}"
         case kinds.Pace():
             return f"{links[fact.link]:<11} is {fact.pace} from now on"
-        case kinds.Timed():
-            who = f"call {fact.call}" if fact.call else f"since {fact.since:.4f}, the program"
-            what = f"asks for {fact.delay}" if fact.delay else "cancels"
-            return f"{who} {what}, key '{fact.key}' {fact.result}"
+        case kinds.Timed() | kinds.Requested():
+            return _call_of_program(fact)
         case kinds.Asked():
             result = (
                 json.dumps(fact.result)[:150] if fact.name not in ("sessions", "history") else ""

@@ -16,12 +16,14 @@ from pathlib import Path
 from tests.simulation import last_packets, seams
 from tests.simulation.clients import SECRET, Client
 from tests.simulation.commander import Commander
+from tests.simulation.commands.locks import Lock
 from tests.simulation.facts import Drained, Ended, Facts, Noted, Skipped
 from tests.simulation.follower import Follower
 from tests.simulation.loop import CURRENT, Loop, NeverRests
 from tests.simulation.machine import Machine
 from tests.simulation.network import Network
 from tests.simulation.oracle import Finding, find_violations
+from tests.simulation.oracle.command_calls import LOCKS
 from tests.simulation.oracle.timeline import QUIET_S
 from tests.simulation.script import COMMANDER, WATCHER
 from tests.simulation.timers.devices import Device
@@ -64,6 +66,8 @@ class _Log(logging.StreamHandler):  # any other handler gets its records one ite
 def _client_type(name, traits):
     if name == COMMANDER:
         return Commander
+    if name in LOCKS:
+        return Lock
     if "listens" in traits:
         return Device
     return Follower if "follows" in traits else Client
@@ -189,6 +193,7 @@ class World:
         self.loop.run(OVERDUE_S)
         self.deployment.ask("sessions")
         self.deployment.audit()
+        self.deployment.audit_commands()
         self.loop.run(0.5)
         self.facts.add(Noted, "all clients return")
         if self.serve(self.clients.values(), QUIET_S + 0.5):
@@ -197,6 +202,7 @@ class World:
         if self.serve(self.clients.values(), QUIET_S + 0.5):
             self.deployment.ask("history")
             self.deployment.audit()
+            self.deployment.audit_commands()
             self.loop.run(0.5)
             self.facts.add(Ended)
             self.deployment.inspect()

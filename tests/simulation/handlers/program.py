@@ -7,9 +7,10 @@ from functools import partial
 
 from storage.api.errors import StoreUnavailable
 from tests.simulation.clients import SECRET
+from tests.simulation.commands import program as commands
 from tests.simulation.facts import Called, CallEnded, LossTold, Replayed, Started
 from tests.simulation.loop import CURRENT
-from tests.simulation.timers.program import obey
+from tests.simulation.timers import program as timers
 
 TRAITS = {
     "filters": ["cmd/#", "dash/#"],
@@ -62,6 +63,7 @@ class Program:
     slow: the first call hangs.
     fatal: each call that gets this far ends the process.
     delay:KEY:SECONDS, cancel:KEY: each call delays a message or cancels one, before it may fail.
+    send:ID:SECONDS, recall:ID: the same for a command.
 
     A bad release "raises" KeyError, "rejects" or "crashes" for every message, or "mistypes" a
     filter.
@@ -173,7 +175,8 @@ class Program:
             # the common rules that no client has published the payload.
             for part in range(traits["answers"]):
                 message.publish(f"answer/{name}", b" %d %d %s" % (number, part, SECRET), qos=2)
-            obey(self._world, message, number)
+            timers.obey(self._world, message, number)
+            commands.obey(self._world, message, number)
             if release == "raises":
                 raise KeyError(SECRET)
             if self._meets_first(name, message, "flaky"):

@@ -1,10 +1,9 @@
 """Draws a plan with handlers, which share their topics with the devices of an ordinary script."""
 
-from tests.simulation import swarm
+from tests.simulation import additions, swarm
 from tests.simulation.handlers.program import RECEIVER
 from tests.simulation.oracle.dead_letters import PAGE
 from tests.simulation.script import SENDER, Script
-from tests.simulation.timers import script as timers
 
 FEATURES = {
     *("retain_for", "windows", "pacing", "budgets", "groups", "encryption", "restore"),
@@ -192,4 +191,4 @@ def draw(plan):
         plan.features.append("small_disk")
     script = HandlerScript(plan)
     script.write()
-    timers.draw(script, SENDER)
+    additions.draw(script, SENDER)

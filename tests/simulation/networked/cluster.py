@@ -3,14 +3,13 @@
 from bisect import insort
 from types import SimpleNamespace
 
-from tests.simulation import swarm
+from tests.simulation import additions, swarm
 from tests.simulation.deployment import Node
 from tests.simulation.facts import Down, Stopping, Up
 from tests.simulation.networked import blocking, nats
 from tests.simulation.networked.servers import Servers, ServersScript, restart_process
 from tests.simulation.oracle.manual import cite
 from tests.simulation.script import SENDER
-from tests.simulation.timers import script as timers
 
 WITHOUT = ("clock", "restore")
 FAULTS = {"failovers": 0.7, "pauses": 0.4, "partitions": 0.4, "log_faults": 0.3, "moves": 0.3}
@@ -106,7 +105,7 @@ class Cluster(Servers):
         plan.speeds["nodes"] = chance.choice([2, 2, 3])
         script = ClusterScript(plan)
         script.write()
-        timers.draw(script, SENDER)
+        additions.draw(script, SENDER)
 
     def __init__(self, world):
         super().__init__(world)

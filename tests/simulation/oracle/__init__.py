@@ -30,6 +30,8 @@ dead_letters    what sessions have given up
 followers   what follows a position, and the truth of each 409 and 410
 delayed     delayed messages, their replacements and their cancels
 silence     the reports of active and silent sources
+command_calls       the calls and arrivals of each id of ``send``
+program_commands    the commands of ``send``, and their status
 """
 
 from collections import Counter
@@ -50,6 +52,7 @@ from tests.simulation.oracle import (
     limits,
     operators,
     order,
+    program_commands,
     qos0,
     sessions,
     silence,
@@ -83,6 +86,7 @@ RULES = (
     followers,
     delayed,
     silence,
+    program_commands,
 )
 
 

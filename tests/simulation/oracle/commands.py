@@ -32,10 +32,11 @@ def _untrue(evidence, outcomes, command, outcome):
     if outcome.state == "delivered":
         return "" if any(one.answered < outcome.at for one in arrivals) else "it has no PUBACK"
     if outcome.state == "dropped":
-        return f"{arrivals[0].link} got it" if arrivals and not outcome.in_flight else ""
+        problem = "it is in flight" if outcome.in_flight else ""
+        return f"{arrivals[0].link} got it" if arrivals else problem
     if message is None:  # its connection has ended between the journal's commit and the PUBLISH
         return ""
-    events = (one for one in evidence.events if one.reader == message.publisher)
+    events = [one for one in evidence.events if one.reader == message.publisher]
     is_possible = {
         "backend_reset": outcomes.told(message.publisher, message.sent, outcome.at)
         or any(one.resume for one in evidence.links_in(message.publisher, outcome.at, outcome.at)),
@@ -44,6 +45,12 @@ def _untrue(evidence, outcomes, command, outcome):
         "expired": message.expiry_s != inf and message.link.left < outcome.at,
         "no_receipt": message.expiry_s != inf,
     }
+    if outcome.in_flight:
+        evidence.reached["command unknown in flight"] += 1
+        receipt = {"client_id": command.device, "reason": outcome.reason, "in_flight": True}
+        is_possible[outcome.reason] = any(
+            one.at < outcome.at and receipt.items() <= one.fields.items() for one in events
+        )
     return "" if is_possible.get(outcome.reason) else "that cannot be its reason"
 
 

@@ -3,31 +3,18 @@
 Timers accompany the script's steps and faults, and then have episodes of their own.
 """
 
-from tests.simulation import swarm
 from tests.simulation.oracle.delayed import LAMP, OF_LAMP, OF_VALVE, VALVE
 from tests.simulation.oracle.silence import ALARMS
 from tests.simulation.plan import Step
 
 FAULTS = ("kill", "stop", "disk", "back_up", "restore", "deploy", "pause", "unplug", "move", "log")
-"""The verbs near which most delays are inserted."""
+"""The verbs near which most steps are inserted."""
 SENSORS = ("s1", "s2")
 
 
-def draw(script, sender):
-    """Give some plans the timers."""
-    plan = script.plan
-    for feature, (share, kinds, without) in swarm.TIMERS.items():
-        chance = plan.chance(f"timers: {feature}")
-        if plan.kind in kinds and not any(map(script.has, without)) and chance.random() < share:
-            plan.features.append(feature)
-            if not plan.handlers:  # a refusal would be one more reason for a call to fail
-                plan.options |= swarm.draw_options(feature, chance)
-            if "wills" not in plan.features and chance.random() < 0.8:
-                plan.options.setdefault("will_recovery_delay", chance.choice([1, 3]))
-            {"delays": DelayScript, "silence": SilenceScript}[feature](script, sender).write()
+class AddedScript:
+    """What the scripts of ``additions`` share."""
 
-
-class _TimerScript:
     def __init__(self, script, sender):
         self.script, self.sender, self.plan = script, sender, script.plan
         self.add, self.maybe, self.chance = script.add, script.maybe, script.chance
@@ -44,13 +31,45 @@ class _TimerScript:
             moves += [script.hang, script.unplug, script.move]
         self.chance.choice(moves)()
 
+    def accompany(self, draw):
+        """Insert steps of the operator. draw: returns the verb and the arguments of one."""
+        steps, chance = self.plan.steps, self.chance
+        for _ in range(chance.choice([2, 6])):
+            faults = [at for at, step in enumerate(steps) if step.verb in FAULTS]
+            at = chance.choice(faults if faults and self.maybe(0.7) else range(len(steps)))
+            # the other steps keep their times
+            before_s = min(chance.choice([self.script.within_a_commit(), 1]), steps[at].after_s)
+            after_s = round(steps[at].after_s - before_s, 5)
+            steps[at : at + 1] = (
+                Step(after_s, "operator", *draw()),
+                steps[at]._replace(after_s=before_s),
+            )
 
-class DelayScript(_TimerScript):
+    def step(self, after_s, verb, arguments):
+        self.plan.steps.append(Step(after_s, "operator", verb, arguments))
+
+    def near(self, seconds):
+        return round(seconds + self.chance.choice([-1, 1]) * self.script.within_a_commit() / 2, 5)
+
+    def order_handlers(self, words):
+        """Publish a message with these words. Its call may fail or be killed."""
+        chance = self.chance
+        flaws = [chance.choice(self.script.flaws)] * self.maybe(0.3)
+        after_s = chance.choice([0.1, 1, self.near(1)])
+        message = {"topic": "cmd/a", "flaw": " ".join(flaws + words)}
+        self.add(self.sender, "publish", after_s, **message)
+        if self.maybe(0.4):
+            self.add("operator", "kill", 0, commits=chance.choice([1, 2, 3]))
+        elif self.maybe(0.3):
+            self.fault()
+
+
+class DelayScript(AddedScript):
     """A valve with a persistent session and a lamp with a clean session get delayed messages."""
 
     def write(self):
         chance, has = self.chance, self.script.has
-        self._accompany()
+        self.accompany(lambda: self._change(chance.choice("ab")))
         self.listen(VALVE, {"listens": [[OF_VALVE, 2]]}, chance.choice([0.2, 0.2, 5]))
         self.listen(LAMP, {"listens": [[OF_LAMP, 1]], "expiry_s": 0}, chance.choice([0.4, 0.7, 4]))
         moves = {
@@ -65,19 +84,6 @@ class DelayScript(_TimerScript):
         for move in chance.choices(list(moves), list(moves.values()), k=4):
             self.script.wait(0.5)
             move()
-
-    def _accompany(self):
-        steps, chance = self.plan.steps, self.chance
-        for _ in range(chance.choice([2, 6])):
-            faults = [at for at, step in enumerate(steps) if step.verb in FAULTS]
-            at = chance.choice(faults if faults and self.maybe(0.7) else range(len(steps)))
-            # the other steps keep their times
-            before_s = min(chance.choice([self.script.within_a_commit(), 1]), steps[at].after_s)
-            after_s = round(steps[at].after_s - before_s, 5)
-            steps[at : at + 1] = (
-                Step(after_s, "operator", *self._change(chance.choice("ab"))),
-                steps[at]._replace(after_s=before_s),
-            )
 
     def _message(self, key, **given):
         chance = self.chance
@@ -98,17 +104,11 @@ class DelayScript(_TimerScript):
     def _change(self, key):
         return ("cancel", {"key": key}) if self.maybe(0.35) else ("delay", self._message(key))
 
-    def _step(self, after_s, verb, arguments):
-        self.plan.steps.append(Step(after_s, "operator", verb, arguments))
-
     def _delay(self, key, **given):
-        self._step(self.script.within_a_commit(), "delay", self._message(key, **given))
+        self.step(self.script.within_a_commit(), "delay", self._message(key, **given))
 
     def _new_key(self):
         return f"k{len(self.plan.steps)}"
-
-    def _near(self, seconds):
-        return round(seconds + self.chance.choice([-1, 1]) * self.script.within_a_commit() / 2, 5)
 
     # -------------------------------------------------------------------------------------- moves
 
@@ -116,12 +116,12 @@ class DelayScript(_TimerScript):
         """A cancel or a replacement comes when the message is due, and a kill may follow."""
         key = self._new_key()
         self._delay(key, delay_s=0.5)
-        self._step(
-            self._near(0.5), *self.chance.choice([("cancel", {"key": key}), self._change(key)])
+        self.step(
+            self.near(0.5), *self.chance.choice([("cancel", {"key": key}), self._change(key)])
         )
         if self.maybe(0.4):
             self.add("operator", "kill", self.script.within_a_commit())
-        self._step(0.6, "cancel", {"key": key})
+        self.step(0.6, "cancel", {"key": key})
 
     def fall_due_in_fault(self):
         for _ in range(self.chance.choice([1, 3, 5])):
@@ -132,7 +132,7 @@ class DelayScript(_TimerScript):
         key = self._new_key()
         self._delay(key, delay_s=self.chance.choice([2.5, 8]))
         for _ in range(2):
-            self._step(self.script.pause(), *self._change(key))
+            self.step(self.script.pause(), *self._change(key))
             self.fault()
 
     def kill_at_due_time(self):
@@ -155,9 +155,9 @@ class DelayScript(_TimerScript):
         key = self._new_key()
         self._delay(key)
         self.add("operator", "back_up")
-        self._step(self.script.pause(), *self._change(key))
+        self.step(self.script.pause(), *self._change(key))
         self.add("operator", "restore")
-        self._step(0.6, *self._change(key))
+        self.step(0.6, *self._change(key))
 
     def ask_handlers(self):
         """Messages tell the handlers to delay and cancel, in calls that may fail or be killed."""
@@ -165,17 +165,10 @@ class DelayScript(_TimerScript):
         delays = [f"delay:{key}:{seconds}" for seconds in (0, 1, 4)]
         orders = [*delays, "delay::1", f"cancel:{key}", f"cancel:{key}"]
         for words in ([chance.choice(delays)], chance.sample(orders, chance.choice([1, 1, 2]))):
-            flaws = [chance.choice(self.script.flaws)] * self.maybe(0.3)
-            after_s = chance.choice([0.1, 1, self._near(1)])
-            message = {"topic": "cmd/a", "flaw": " ".join(flaws + words)}
-            self.add(self.sender, "publish", after_s, **message)
-            if self.maybe(0.4):
-                self.add("operator", "kill", 0, commits=chance.choice([1, 2, 3]))
-            elif self.maybe(0.3):
-                self.fault()
+            self.order_handlers(words)
 
 
-class SilenceScript(_TimerScript):
+class SilenceScript(AddedScript):
     """Sensors report, fall silent and return, while the broker has faults."""
 
     def write(self):

@@ -1,0 +1,398 @@
+"""Checks that a command of ``send`` is published at most once, and that its status is true (P25).
+
+``command_calls`` defines the terms and times that the checks use.
+"""
+
+from collections import defaultdict
+from itertools import permutations
+from math import inf
+from typing import NamedTuple
+
+from tests.simulation.facts import Requested, Status
+from tests.simulation.oracle import manual
+from tests.simulation.oracle.command_calls import (
+    AUDITOR,
+    LOCKS,
+    REPLY_WAIT_S,
+    Call,
+    arrivals_by_id,
+    lives,
+    replies_by_id,
+    topic_of,
+)
+from tests.simulation.oracle.deliveries import TRANSIT_S, count_deliveries
+from tests.simulation.oracle.evidence import Finding
+from tests.simulation.oracle.stalls import STALL_S
+from tests.simulation.oracle.timeline import GRACE_S
+
+COMMAND_BYTES_MAX = 1200
+"""No command of a world counts for more against ``max_command_bytes``."""
+TIMER_S = 0.1
+"""Without trouble, the broker notices a due time or an expiry within this time."""
+FOLLOWING = {
+    "scheduled": {"scheduled", "queued", "sent", "delivered", "dropped", "unknown"},
+    "queued": {"queued", "sent", "delivered", "dropped", "unknown"},
+    "sent": {"sent", "delivered", "unknown"},
+    "unknown": {"unknown", "delivered"},
+    "delivered": {"delivered"},
+    "dropped": {"dropped"},
+}
+"""A stage -> the stages that a later call may report."""
+STATES = (
+    *(f"send: {stage}" for stage in FOLLOWING),
+    *(f"send: dropped, {why}" for why in ("cancelled", "expired", "no_subscriber")),
+    *(f"send: unknown, {why}" for why in ("expired", "restored")),
+    *(f"send: repeated {when}" for when in ("at once", "after a start")),
+    *(f"send: reply with MQTT {version}" for version in (4, 5)),
+    *(f"send: {what}" for what in ("conflict", "full", "too late", "reply of another client")),
+    "send: delivered after unknown",
+    "send: plain message follows a queued command",
+)
+
+
+class _Published(NamedTuple):
+    """A command or a plain message, which takes its place in its topic between two times.
+
+    called: when the program has called, if the order of its calls is all that counts.
+    """
+
+    name: str
+    topic: str
+    begin: float
+    end: float
+    called: float | None
+    arrivals: list
+
+
+def findings(evidence, _outcomes):
+    """Check the ids that no handler uses."""
+    of_handlers = {one.id for one in evidence.of(Requested) if one.call}
+    facts = (one for one in evidence.of(Requested) if one.id not in of_handlers)
+    return of_calls(evidence, [Call.of(evidence.time, one) for one in facts])
+
+
+def of_calls(evidence, calls):
+    """Check all calls of some ids."""
+    if not calls:
+        return
+    arrivals, replies = arrivals_by_id(evidence), replies_by_id(evidence)
+    plain, by_id = list(_plain_messages(evidence, arrivals)), defaultdict(list)
+    for call in calls:
+        if call.fact.verb != "publish":
+            by_id[call.fact.id].append(call)
+    commands = []
+    for name, of_id in by_id.items():
+        for life in lives(evidence.time, of_id, arrivals[name]):
+            for rule, text, at in _Rules(evidence, life, replies[name], plain).problems():
+                yield Finding(rule, f"{life} {text}", at)
+            commands += [_as_published(evidence.time, life)] if life.stored < inf else []
+    yield from _in_order(evidence, commands, plain)
+
+
+# ------------------------------------------------------------------------------------------- order
+
+
+def _plain_messages(evidence, arrivals):
+    for one in evidence.messages.values():
+        if one.topic.startswith(topic_of("")):
+            yield _Published(str(one), one.topic, one.sent, one.routed, None, one.arrivals)
+    for one in evidence.of(Requested):
+        if one.verb == "publish":
+            end = Call.of(evidence.time, one).end
+            name, topic = f"message {one.id}", one.command.topic
+            yield _Published(name, topic, one.since, end, one.since, arrivals[one.id])
+
+
+def _as_published(time, life):
+    is_delayed = life.command.delay_s > 0
+    end = max(life.stored, time.by(life.due[1], TIMER_S)) if is_delayed else life.stored
+    is_plain_call = not is_delayed and all(one.fact.result == "stored" for one in life.firsts)
+    called = max(one.begin for one in life.firsts) if is_plain_call else None
+    return _Published(str(life), life.command.topic, life.begin, end, called, life.arrivals)
+
+
+def _in_order(evidence, commands, plain):
+    """Nothing overtakes a queued command of its topic."""
+    for command in commands:
+        for later in (one for one in commands + plain if one.topic == command.topic):
+            is_called_later = None not in (command.called, later.called) and (
+                command.called < later.begin
+            )
+            if not (command.end < later.begin or is_called_later):
+                continue
+            for client in (*LOCKS, AUDITOR):
+                first, second = (_first_arrival(one, client) for one in (command, later))
+                if not (first and second) or evidence.time.restores_in(command.begin, first.at):
+                    continue
+                evidence.reached["send: plain message follows a queued command"] += (
+                    later in plain and client != AUDITOR and first.link.opened > later.end
+                )
+                if second.at < first.at:
+                    text = f"{first.link} got {command.name} after {later.name}"
+                    yield Finding("overtaken-command", text, first.at)
+
+
+def _first_arrival(published, client):
+    """With QoS 0, a message may overtake while the disk stalls."""
+    arrivals = (one for one in published.arrivals if one.link.client == client and one.packet.qos)
+    return next(arrivals, None)
+
+
+# ---------------------------------------------------------------------------------------- one life
+
+
+def _stage(status):
+    return status.reason if status.state == "pending" else status.state
+
+
+def _variant(arrival):
+    return int(arrival.packet.payload.split()[1])
+
+
+class _Rules:
+    """Each ``_of_*`` method yields the rule, the text and the time of each problem."""
+
+    def __init__(self, evidence, life, replies, plain):
+        self._evidence = evidence
+        self._time = evidence.time
+        self._reached = evidence.reached
+        self._life = life
+        self._replies = replies
+        self._plain = plain
+
+    def problems(self):
+        life = self._life
+        calls = [one for one in life.calls if not one.fact.call]
+        for call in calls:
+            if problem := self._wrong_refusal(call):
+                yield "needless-refusal", f"({call.fact.verb}) {problem}", call.fact.at
+        for arrival in life.arrivals:
+            if not any(self._may_have_sent(one, arrival) for one in life.firsts):
+                yield "false-command", "is published, and no such call has succeeded", arrival.at
+        reports = [(one, status) for one in calls if (status := self._status_of(one))]
+        for call, _ in reports:
+            if life.begin > call.end:
+                yield "false-status", "has a status, and no call has stored it", call.end
+                return
+        if life.command is None:
+            return
+        yield from self._of_repeats()
+        yield from self._of_arrivals()
+        yield from self._of_answers(calls, reports)
+        yield from self._of_progress(reports)
+
+    def _of_answers(self, calls, reports):
+        for call in calls:
+            if call.fact.at > self._deadline(call):
+                yield "stalled", f"({call.fact.verb}) gets no answer in time", call.fact.at
+            if call.fact.result == "too late":
+                yield from self._of_late_cancel(call, reports)
+        for call, status in reports:
+            if problem := self._untrue(call, status) or self._wrong_reply(call, status):
+                text = f"is {status.state} ({status.reason}), but {problem}"
+                yield "false-status", text, call.end
+
+    @staticmethod
+    def _may_have_sent(send, arrival):
+        command = send.fact.command
+        is_same = (command.topic, command.variant) == (
+            arrival.packet.topic.decode(),
+            _variant(arrival),
+        )
+        return is_same and send.begin < arrival.at
+
+    @staticmethod
+    def _status_of(call):
+        return Status("dropped", "", None) if call.fact.result == "cancelled" else call.fact.status
+
+    def _wrong_refusal(self, call):
+        life, time, fact = self._life, self._time, call.fact
+        has_trouble = time.has_trouble(call.begin - GRACE_S, call.end)
+        self._reached[f"send: {fact.result}"] += fact.result in ("conflict", "full", "too late")
+        match fact.result:
+            case "unavailable" | "no broker" if not has_trouble:
+                return "is refused without a fault"
+            case "not found" if life.stored < call.begin:
+                return "is not found, although it is stored"
+            case "conflict" if not any(
+                one.begin < call.end and one.fact.command != fact.command for one in life.firsts
+            ):
+                return "has a conflict, and no other command has its id"
+            case "full" if not has_trouble:
+                sends = (one for one in self._evidence.of(Requested) if one.verb == "send")
+                count = len({one.id for one in sends if one.since < call.end})
+                if life.stored < call.begin:
+                    return "is refused at the limit, although it is a repeat"
+                if count * COMMAND_BYTES_MAX < time.lowest("max_command_bytes"):
+                    return "is refused, although there is room"
+        return ""
+
+    def _deadline(self, call):
+        """Return when a call has to end."""
+        life, since = self._life, call.begin
+        if call.fact.verb == "outcome":
+            since = max(since, min(life.expired[1], self._acknowledged()))
+            if self._time.restores_in(life.begin, call.end):
+                since = max(since, life.expired[1])
+        elif call.fact.verb == "reply":
+            since += REPLY_WAIT_S
+        return self._time.by(since, STALL_S)
+
+    def _of_repeats(self):
+        life, time = self._life, self._time
+        stored = [one for one in life.sends if one.is_certain and one in life.calls]
+        for earlier, later in permutations(stored, 2):
+            self._reached["send: repeated at once"] += earlier.begin < later.begin < earlier.end
+            self._reached["send: repeated after a start"] += time.next_up(earlier.end) < later.begin
+        variants = {one.fact.command.variant for one in stored} | set(map(_variant, life.arrivals))
+        if len(variants) > 1:
+            yield "missed-conflict", "has two payloads", max(one.fact.at for one in life.calls)
+
+    def _of_arrivals(self):
+        life, time, evidence = self._life, self._time, self._evidence
+        for client in (life.command.device, AUDITOR):
+            if not (arrivals := life.arrivals_at(client)):
+                continue
+            first, last = arrivals[0], arrivals[-1]
+            if first.at < life.due[0]:
+                yield "early-command", f"comes {life.due[0] - first.at:.3f} s early", first.at
+            if count_deliveries(evidence, arrivals) > 1 and not evidence.grants(
+                manual.AGAIN_AFTER_RESTORE if time.restores_in(first.at, last.at) else None
+            ):
+                yield "command-twice", f"reaches {client} twice", last.at
+            if not first.packet.dup and first.at > time.by(life.expired[1], TRANSIT_S):
+                yield "expired", f"reaches {client} after its expiry", first.at
+        for cancel in life.cancels:
+            is_in_time = life.stored < cancel.begin and cancel.end < life.due[0]
+            if cancel.is_certain and is_in_time and life.arrivals:
+                yield "false-cancel", "is published after its cancel", life.arrivals[0].at
+        owed = self._owed_by()
+        if not any(one.at < owed for one in life.arrivals_at(life.command.device)) and owed < inf:
+            yield "lost-command", "does not reach its device", owed
+
+    def _is_subscribed(self, until):
+        """Return the subscription that the device certainly had from the due time on, or None."""
+        life, evidence = self._life, self._evidence
+        device = life.command.device
+        for one in evidence.subscriptions_of(device, life.due[0], life.due[0]):
+            links = [link for link in evidence.links[device] if link.opened > one.asked]
+            proof = next((link for link in links if until < link.accepted < inf), None)
+            if until < one.link.alive and not any(link.opened < until for link in links):
+                proof = one.link
+            is_kept = proof is not None and all(
+                link.is_present and not link.clean_start
+                for link in links
+                if link.opened <= proof.opened and (link.is_accepted or link.clean_start)
+            )
+            is_restored = self._time.restores_in(one.asked, proof.accepted if proof else inf)
+            if one.granted < life.due[0] and is_kept and not is_restored:
+                return one
+        return None
+
+    def _owed_by(self):
+        """Return when the device has certainly received the command."""
+        life, time = self._life, self._time
+        queued = time.by(max(life.stored, life.due[1]), TIMER_S)
+        until = self._evidence.served(life.command.device, queued)
+        if until > min(life.expired[0], life.until) or time.restores_in(life.begin, until):
+            return inf
+        subscription = self._is_subscribed(until)
+        if subscription is None or any(one.begin < until for one in life.cancels):
+            return inf
+        return until if subscription.qos or not time.has_trouble(life.due[0], until) else inf
+
+    def _acknowledged(self):
+        """Return when the broker has certainly stored the device's acknowledgement."""
+        life = self._life
+        arrivals = life.arrivals_at(life.command.device)
+        if not arrivals or any(one.is_rejected for one in arrivals):
+            return inf
+        times = (self._evidence.answer_stored(one) for one in arrivals if one.packet.qos)
+        return min(times, default=inf)
+
+    def _may_be_sent(self, until):
+        """Whether the device, a plain message or a restore may have ended the command's wait."""
+        life = self._life
+        begin, end = life.due[0], min(until, life.expired[1])
+        topic = topic_of(life.command.device)
+        return self._time.restores_in(life.begin, until) or (
+            begin < end
+            and (
+                self._evidence.links_in(life.command.device, begin, end)
+                or any(
+                    one.topic.startswith(topic) and one.begin < end and one.end > begin
+                    for one in self._plain
+                )
+            )
+        )
+
+    def _of_late_cancel(self, cancel, reports):
+        if not self._may_be_sent(cancel.end):
+            yield "false-cancel", "cannot be cancelled, and cannot have been sent", cancel.end
+        for call, status in reports:
+            is_restored = self._time.restores_in(min(call.begin, cancel.begin), inf)
+            if status.state == "dropped" and not is_restored:
+                yield "false-cancel", "is dropped, and a cancel returns False", cancel.end
+
+    def _untrue(self, call, status):
+        life, time, stage = self._life, self._time, _stage(status)
+        self._reached[f"send: {stage}"] += 1
+        if status.state in ("dropped", "unknown") and status.reason:
+            self._reached[f"send: {stage}, {status.reason}"] += 1
+        is_restored = time.restores_in(life.begin, call.end)
+        arrivals = life.arrivals_at(life.command.device)
+        has_answered = any(one.answered < call.end and not one.is_rejected for one in arrivals)
+        is_held = stage in ("scheduled", "queued")
+        problems = {
+            "it is published": (stage == "dropped" and life.arrivals)
+            or (is_held and any(one.at < call.begin for one in life.arrivals)),
+            "it has expired": status.state == "pending"
+            and call.begin > time.by(life.expired[1], TIMER_S),
+            "it is due": stage == "scheduled" and call.begin > time.by(life.due[1], TIMER_S),
+            "it is not due": stage == "queued" and call.end < life.due[0],
+            "it cannot have been sent": stage in ("sent", "unknown")
+            and not self._may_be_sent(call.end),
+            "its device has not answered": stage == "delivered"
+            and not (has_answered or status.reply),
+            "its device has acknowledged it": stage != "delivered"
+            and self._acknowledged() < call.begin
+            and not is_restored,
+            "it has not expired": status.reason == "expired" and call.end < life.expired[0],
+            "nobody has cancelled it": status.reason == "cancelled"
+            and not any(one.begin < call.end for one in life.cancels),
+            "nothing was restored": status.reason == "restored" and not is_restored,
+            "its device is subscribed": status.reason == "no_subscriber"
+            and self._is_subscribed(call.end),
+        }
+        return next((text for text, applies in problems.items() if applies), "")
+
+    def _wrong_reply(self, call, status):
+        life, command = self._life, self._life.command
+        replies = {
+            payload: one
+            for payload, one in self._replies.items()
+            if one.topic == command.response_topic and one.sent < call.end
+        }
+        own = [one for one in replies.values() if one.publisher == command.device]
+        self._reached["send: reply of another client"] += len(replies) > len(own)
+        if status.reply is not None:
+            if replies.get(status.reply) not in own:
+                return "its device has not sent that reply"
+            self._reached[f"send: reply with MQTT {replies[status.reply].link.version}"] += 1
+        elif not self._time.restores_in(0, call.end) and any(
+            life.begin < one.sent and one.accepted < call.begin for one in own
+        ):
+            return "the reply of its device is missing"
+        return ""
+
+    def _of_progress(self, reports):
+        """Only a restore takes a status back."""
+        for (earlier, old), (later, new) in permutations(reports, 2):
+            if earlier.end > later.begin or self._time.restores_in(earlier.end, later.end):
+                continue
+            stages = _stage(old), _stage(new)
+            self._reached["send: delivered after unknown"] += stages == ("unknown", "delivered")
+            if stages[1] not in FOLLOWING[stages[0]]:
+                yield "false-status", f"is {stages[1]} after it was {stages[0]}", later.end
+            elif old.reply not in (None, new.reply):
+                yield "false-status", "has lost its first reply", later.end
