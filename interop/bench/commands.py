@@ -308,7 +308,7 @@ def main() -> None:
         "--commands",
         type=int,
         default=200,
-        help="of a run alone, and a fifth of one with 50  [200]",
+        help="sent alone; in groups, 5 times that  [200]",
     )
     add("--finished", type=int, default=1_000_000, help="[1000000]")
     add("--rounds", type=int, default=3, help="of each CPU run and each start  [3]")
