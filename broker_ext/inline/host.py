@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from typing import overload
 
-from broker_ext.inline.decoders import PayloadDecoder, PayloadType
 from broker_ext.inline.subscription import InlineSubscription
+from broker_ext.values.decoders import PayloadDecoder, PayloadType
 
 
 class SubscriptionHost:

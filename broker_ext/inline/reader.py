@@ -7,10 +7,10 @@ the handler's thread or task, in the attached process, or in the task that itera
 from collections.abc import Callable, Sequence
 from typing import Self
 
-from broker_ext.inline.decoders import decoder_of
 from broker_ext.inline.failures import InvalidPayload
 from broker_ext.inline.message import InlineMessage
 from broker_ext.inline.named_levels import NamedLevels
+from broker_ext.values.decoders import decoder_of
 
 
 class MessageReader:

@@ -14,7 +14,7 @@ import pydantic
 import pytest
 from pydantic.alias_generators import to_camel
 
-from broker_ext.inline.decoders import decoder_of
+from broker_ext.values.decoders import decoder_of
 from broker_ext.values.payloads import encode_payload
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ import msgspec
 import pydantic
 import pytest
 
-from broker_ext.inline.decoders import decoder_of
+from broker_ext.values.decoders import decoder_of
 
 
 class Power(Enum):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NewType, Ty
 import msgspec
 import pytest
 
-from broker_ext.inline.decoders import decoder_of
+from broker_ext.values.decoders import decoder_of
 
 if TYPE_CHECKING:
     from decimal import Decimal

@@ -1,7 +1,7 @@
 """Turns the argument ``payload`` into a function that decodes the bytes of a message.
 
 The declared type alone chooses how: bytes stay bytes, a structure is JSON, and a single value is
-text (``single_values``). ``values.codecs`` chooses the library.
+text (``single_values``). ``codecs`` chooses the library.
 """
 
 import inspect
@@ -10,10 +10,10 @@ from functools import partial
 from types import NoneType
 from typing import TYPE_CHECKING, Any, NewType, TypeAliasType, get_origin
 
-from broker_ext.inline.functions import check_function
-from broker_ext.inline.single_values import SingleValueReader, is_structure
+from broker_ext.system.signatures import check_function
 from broker_ext.values.codecs import reader_of
 from broker_ext.values.msgspec_codec import PADDING
+from broker_ext.values.single_values import SingleValueReader, is_structure
 from broker_ext.values.type_parts import members_of
 
 if TYPE_CHECKING:
