@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Literal, NamedTup
 import typer
 
 from broker_ext.config.data_directory import DATA_VARIABLE, DEFAULT_DATA
-from broker_ext.values.amounts import Unit, amount
+from broker_ext.values.amounts import Unit, amount, time_hint
 
 if TYPE_CHECKING:  # commands load what they need when they run
     from storage.encryption.keys import Keyring
@@ -66,7 +66,9 @@ def duration(text: str) -> int:
     """Parse a duration such as 90d or 12h into milliseconds. The unit is required."""
     seconds = amount(text, Unit.SECONDS)
     if seconds is None:
-        raise typer.BadParameter(f"{text!r} is not a time such as 90d or 12h")
+        lacks_unit = amount(f"{text}s", Unit.SECONDS) is not None and text[-1].isdigit()
+        hint = f": add a unit, as in {text}s" if lacks_unit else time_hint(text)
+        raise typer.BadParameter(f"{text!r} is not a time such as 90d or 12h{hint}")
     return int(seconds * 1000)
 
 

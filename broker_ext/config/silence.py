@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from broker_ext.values.amounts import seconds_of
+from broker_ext.values.amounts import seconds_of, time_hint
 from broker_ext.wire import is_reserved, valid_filter
 
 PERIOD_S_MAX: Final = 10 * 365 * 86_400
@@ -21,6 +21,11 @@ class SilenceRule:
     def stem(self) -> bytes:
         """The filter that the names of the sources match."""
         return self.filter.removesuffix(b"/#")
+
+    @property
+    def is_one_source(self) -> bool:
+        """Whether the filter joins all its topics into the same source."""
+        return self.filter != self.stem and b"+" not in self.stem
 
 
 def silence_rules(given: Mapping[str, Any]) -> tuple[SilenceRule, ...]:
@@ -41,6 +46,7 @@ def _rule(name: str, period: Any) -> SilenceRule:
     except TypeError, ValueError:
         raise ValueError(
             f"silence: {name!r} must be seconds, or a time such as 90s, 15m, 12h, 7d"
+            + time_hint(period)
         ) from None
     if not 1 <= seconds <= PERIOD_S_MAX:
         raise ValueError(f"silence: {name!r} is {seconds:g} s; it must be 1 s to 10 years")

@@ -43,6 +43,20 @@ def amount(given: str | timedelta, unit: Unit) -> float | None:
     return int(exact) if unit is Unit.BYTES or exact == int(exact) else float(exact)
 
 
+def time_hint(given: object) -> str:
+    """Return what to append to the refusal of a time, or "" if it has no familiar mistake."""
+    text = str(given)
+    if re.fullmatch(rf"{_NUMBER} ?M", text):
+        return ": write minutes as m, and months as days"
+    parts = [amount(one[0], Unit.SECONDS) or 0 for one in _AMOUNT.finditer(text)]
+    if len(parts) > 1 and all(parts) and not _AMOUNT.sub("", text).strip():
+        total_ms = round(sum(parts) * 1000)
+        units_ms = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
+        unit = next(name for name, size in units_ms.items() if total_ms % size == 0)
+        return f": use a single unit, as in {total_ms // units_ms[unit]}{unit}"
+    return ""
+
+
 def seconds_of(argument: str, given: Duration) -> float:
     """Return an argument of the Python API in seconds. The caller checks the range.
 
@@ -54,7 +68,7 @@ def seconds_of(argument: str, given: Duration) -> float:
             return float(seconds)
         if isinstance(given, str) and re.fullmatch(_NUMBER, given):  # as from the environment
             return float(given)
-        raise ValueError(f"{argument} {wanted}, not {given!r:.60}")
+        raise ValueError(f"{argument} {wanted}, not {given!r:.60}{time_hint(given)}")
     if isinstance(given, bool) or not hasattr(given, "__float__"):
         raise TypeError(f"{argument} {wanted}, not {type(given).__name__}")
     return float(given)

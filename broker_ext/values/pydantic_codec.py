@@ -83,16 +83,48 @@ def writer_of(
     for part in parts:
         if not is_model(part):
             _check_defaults(part)
-    to_json = SchemaSerializer(_changed(schema, partial(_for_writing, by_value))).to_json
+    schema = _changed(schema, partial(_for_writing, by_value))
+    to_json = _serializer(SchemaSerializer(schema), schema)
 
     def write(value: object) -> bytes:
         errors: list[Exception] = []
-        json = to_json(value, by_alias=True, warnings=False, fallback=by_value, context=errors)
+        json = to_json(value, fallback=by_value, context=errors)
         if errors:
             raise errors[0]
         return json
 
     return write
+
+
+def model_writer_of(kind: Any, convert: Callable[[Any], object]) -> Callable[[object], bytes]:
+    """Return the function that writes a model.
+
+    convert: replaces a value that pydantic does not know.
+    """
+    schema = dict(kind.__pydantic_core_schema__)  # this builds a model that has ``defer_build``
+    to_json = _serializer(kind.__pydantic_serializer__, schema)
+    return partial(to_json, fallback=convert)
+
+
+def _serializer(default: SchemaSerializer, schema: Any) -> Callable[..., bytes]:
+    """Return a ``to_json`` that uses the aliases of each class without serialize_by_alias=False.
+
+    pydantic's own default is the opposite, and its argument ``by_alias`` overrides all classes.
+    It never warns, because a warning would print the value of a field that has the wrong type.
+    """
+    configs: list[_Node] = []
+
+    def by_alias(node: _Node, _: _Node) -> _Node:
+        if node["type"] not in {"model", "dataclass", "typed-dict"}:
+            return node
+        configs.append({"serialize_by_alias": True} | node.get("config", {}))
+        return node | {"config": configs[-1]}
+
+    schema = _changed(schema, by_alias, enters_models=True)
+    if all(one["serialize_by_alias"] for one in configs):
+        return partial(default.to_json, by_alias=True, warnings=False)
+    config: Any = configs[-1]  # the outermost
+    return partial(SchemaSerializer(schema, config, _use_prebuilt=False).to_json, warnings=False)
 
 
 def _declares_writing(schema: Any) -> bool:
@@ -147,24 +179,30 @@ def _reason(error: pydantic.ValidationError) -> str:
 
 
 def _changed(
-    schema: Any, change: Callable[[_Node, _Node], Any], config: _Node | None = None
+    schema: Any,
+    change: Callable[[_Node, _Node], Any],
+    config: _Node | None = None,
+    *,
+    enters_models: bool = False,
 ) -> Any:
     """Return a copy of a schema in which ``change`` has replaced each node outside of models.
 
     change: takes a node and the config of the class around it.
+    enters_models: also replace the nodes inside of models.
     """
+    changed = partial(_changed, change=change, enters_models=enters_models)
     if isinstance(schema, list | tuple):
-        return type(schema)(_changed(one, change, config) for one in schema)
+        return type(schema)(changed(one, config=config) for one in schema)
     if not isinstance(schema, dict):
         return schema
     if not isinstance(schema.get("type"), str):  # fields or choices, by their names
-        return {name: _changed(one, change, config) for name, one in schema.items()}
+        return {name: changed(one, config=config) for name, one in schema.items()}
     config = schema.get("config", config or {})
     if "serialization" in schema:  # the type has its own JSON for this node, as Base64Bytes has
         config = config | {"val_json_bytes": "declared", "ser_json_bytes": "declared"}
-    if not is_model(schema.get("cls")):
+    if enters_models or not is_model(schema.get("cls")):
         inner = _INNER_NODES.intersection(schema)
-        schema = schema | {key: _changed(schema[key], change, config) for key in inner}
+        schema = schema | {key: changed(schema[key], config=config) for key in inner}
     return change(schema, config)
 
 

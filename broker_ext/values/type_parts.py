@@ -1,7 +1,7 @@
 """Takes the type of a payload apart, to find out what the type declares."""
 
 import dataclasses
-from annotationlib import Format
+from annotationlib import Format, ForwardRef
 from collections.abc import Iterator, Sequence
 from typing import (
     Annotated,
@@ -49,11 +49,15 @@ def members_of(kind: Any) -> Iterator[Any]:
         yield kind
 
 
-def parts_of(kind: Any) -> list[Any]:
-    """Return a type, and the types and declarations in it, except those in pydantic's models."""
+def parts_of(kind: Any, *, enters_dataclasses: bool = True) -> list[Any]:
+    """Return a type, and the types and declarations in it, except those in pydantic's models.
+
+    What cannot be evaluated is a ``ForwardRef``.
+    """
     parts = [kind]
     for part in parts:  # the list grows, and a type may contain itself
-        parts += [one for one in _inner_parts(part) if one not in parts]
+        if enters_dataclasses or not (isinstance(part, type) and dataclasses.is_dataclass(part)):
+            parts += [one for one in _inner_parts(part) if one not in parts]
     return parts
 
 
@@ -64,8 +68,8 @@ def _inner_parts(part: Any) -> list[Any]:
         return [part.__supertype__]
     if (origin := get_origin(part)) is Annotated:
         kind, *notes = get_args(part)
-        limits = (one for one in notes if isinstance(one, msgspec.Meta) or is_of_pydantic(one))
-        return [kind, *limits]
+        known = msgspec.Meta, ForwardRef
+        return [kind, *(one for one in notes if isinstance(one, known) or is_of_pydantic(one))]
     if origin and origin is not Literal:
         is_generic = isinstance(origin, TypeAliasType) or has_fields(origin)
         return [*get_args(part), origin] if is_generic else list(get_args(part))
@@ -74,13 +78,18 @@ def _inner_parts(part: Any) -> list[Any]:
 
 def _class_parts(kind: type) -> list[Any]:
     hints = get_type_hints(kind, include_extras=True, format=Format.FORWARDREF)
-    attributes = [one for base in kind.__mro__ for one in vars(base).values()]
-    defaults = [one.default for one in fields_of(kind)]
     return [
         *(one for one in hints.values() if get_origin(one) is not ClassVar),
         *(one for base in generic_bases(kind) for one in get_args(base)),
-        *filter(_is_pydantic_object, attributes + defaults),  # a validator, or a Field()
+        *attributes_of(kind),
     ]
+
+
+def attributes_of(kind: type) -> list[Any]:
+    """Return what a class declares outside its annotations, such as a validator or a Field()."""
+    attributes = [one for base in kind.__mro__ for one in vars(base).values()]
+    defaults = [one.default for one in fields_of(kind)]
+    return list(filter(_is_pydantic_object, attributes + defaults))
 
 
 def generic_bases(kind: type) -> list[Any]:
@@ -123,7 +132,17 @@ def is_of_pydantic(part: object) -> bool:
     )
 
 
-def is_check(part: Any) -> bool:
+def declares_for_pydantic(parts: list[Any]) -> bool:
+    """Return whether a type needs pydantic. A model needs no help to write its own JSON."""
+    return any(is_of_pydantic(part) and not is_model(part) for part in parts)
+
+
+def declares_more_than_checks(parts: list[Any]) -> bool:
+    """Return whether a type may need pydantic for writing."""
+    return declares_for_pydantic([one for one in parts if not _is_check(one)])
+
+
+def _is_check(part: Any) -> bool:
     """Return whether a part is a limit or a validator of pydantic, which only reading applies."""
     if not _is_pydantic_object(part):
         return False

@@ -14,6 +14,7 @@ import pydantic
 import pytest
 from pydantic.alias_generators import to_camel
 
+from broker_ext.values import codecs, type_parts
 from broker_ext.values.decoders import decoder_of
 from broker_ext.values.payloads import encode_payload
 
@@ -164,6 +165,51 @@ def test_a_class_that_no_handler_could_read_is_still_published():
     assert sent(record(a=Box, b=pydantic.FiniteFloat)(Box(1), 2)) == {"a": {"ITEM": 1}, "b": 2}
     with pytest.raises(TypeError, match="Fraction"):
         sent(LateWithExclusion(1, Door(), PRIVATE))
+
+
+@pytest.mark.parametrize("declines", [(), ("inner",), ("outer",), ("inner", "outer")])
+@pytest.mark.parametrize("is_model", [False, True])
+def test_each_class_may_decline_its_aliases(declines, is_model):
+    def made(name, **fields):
+        fields[name] = Annotated[int, pydantic.Field(serialization_alias=name.upper())]
+        config = {"serialize_by_alias": False} if name in declines else {}
+        if is_model:
+            return pydantic.create_model(name, __config__=config, **fields)
+        return pydantic.with_config(config)(record(**fields))
+
+    def key(name):
+        return name if name in declines else name.upper()
+
+    inner = made("inner")
+    value = made("outer", part=inner)(part=inner(inner=1), outer=2)
+    assert sent(value) == {"part": {key("inner"): 1}, key("outer"): 2}
+
+
+def test_a_model_that_is_not_built_yet_is_published():
+    class Deferred(pydantic.BaseModel, defer_build=True, serialize_by_alias=False):
+        watts: int = pydantic.Field(alias="Power")
+
+    assert sent(Deferred.model_construct(Power=40)) == {"watts": 40}
+
+
+@pytest.mark.parametrize("renamed", ["secret", "serializer"])
+def test_a_pydantic_with_other_private_names_is_refused(monkeypatch, renamed):
+    if renamed == "secret":
+        monkeypatch.setattr(pydantic.types._serialize_secret_field, "__name__", "other")
+    else:
+        moved = {*type_parts._CHECK_MODULES, pydantic.PlainSerializer.__module__}
+        monkeypatch.setattr(type_parts, "_CHECK_MODULES", moved)
+    codecs._check_pydantic.cache_clear()
+    with pytest.raises(TypeError, match="could reveal"):
+        sent(record(snr=pydantic.FiniteFloat)(1))
+
+
+def test_only_pydantic_rounds_a_bare_decimal():
+    digits = "0.1234567890123456789"
+    plain, checked = (record(price=Decimal, snr=one) for one in (float, pydantic.FiniteFloat))
+    bare, quoted = (f'{{"price":{one},"snr":1}}'.encode() for one in (digits, f'"{digits}"'))
+    assert decoder_of(plain)(bare).price == decoder_of(checked)(quoted).price == Decimal(digits)
+    assert decoder_of(checked)(bare).price != Decimal(digits)
 
 
 def test_a_secret_is_refused_outside_a_model():

@@ -5,11 +5,14 @@ from datetime import timedelta
 from decimal import Decimal
 
 import pytest
+import typer
 from paho.mqtt.client import CallbackAPIVersion, Client, MQTTv5
 
 from broker_ext import DurableBroker
+from broker_ext.cli.options import duration
 from broker_ext.client import AsyncCommander, Commander, Follower
 from broker_ext.client.clock import wall_s
+from broker_ext.config.settings import read_settings
 from broker_ext.handlers.declaration import Handler
 from broker_ext.inline.publish_checks import encode_output
 from broker_ext.testing import BackgroundBroker, isolated
@@ -35,6 +38,31 @@ def test_a_fraction_of_a_second(time):
 def test_the_error_names_the_argument_and_the_forms(time):
     with pytest.raises((TypeError, ValueError), match=r"expiry must be seconds, .* a timedelta"):
         seconds_of("expiry", time)
+
+
+@pytest.mark.parametrize(
+    ("time", "cause"),
+    [("1h30m", "single unit, as in 90m"), ("1d 12h", "as in 36h"), ("2M", "months as days")],
+)
+def test_a_familiar_mistake_is_named_in_each_place(time, cause):
+    webhook = {"type": "webhook", "url": "http://127.0.0.1:1", "filters": ["a"], "retry": [time]}
+    for options in (
+        {"retain_for": time},
+        {"silence": {"a": time}},
+        {"filters": {"a": {"expire_after": time}}},
+        {"sinks": {"a": webhook}},
+    ):
+        with pytest.raises(ValueError, match=cause):
+            read_settings({"data": "unused", **options})
+    with pytest.raises(ValueError, match=cause):
+        seconds_of("delay", time)
+    with pytest.raises(typer.BadParameter, match=cause):
+        duration(time)
+
+
+def test_a_command_asks_for_the_unit():
+    with pytest.raises(typer.BadParameter, match="add a unit, as in 90s"):
+        duration("90")
 
 
 @each_form
