@@ -47,12 +47,15 @@ class SilentRow(TypedDict):
     """A source that has sent nothing since its silent event.
 
     silent_ms: The time of the event.
-    period_s: The source had sent nothing for at least this long before the event.
+    period_s: The period of the source's filter, or quiet_s if the period was raised beyond that.
+    quiet_s: The source had sent nothing for at least this long before the event. This exceeds the
+        period after a restart or a pause of the broker.
     """
 
     source: str
     silent_ms: int
     period_s: float
+    quiet_s: float
 
 
 class SilentPage(TypedDict):

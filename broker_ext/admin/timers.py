@@ -98,7 +98,12 @@ async def silent(
         limit,
     )
     rows: list[responses.SilentRow] = [
-        {"source": text_of(one.name), "silent_ms": one.silent_ms, "period_s": one.period_ms / 1000}
+        {
+            "source": text_of(one.name),
+            "silent_ms": one.silent_ms,
+            "period_s": min(broker.silence.period_ms(one.name), one.quiet_ms) / 1000,
+            "quiet_s": one.quiet_ms / 1000,
+        }
         for one in sources
     ]
     return {"silent": rows, "next": "" if last is None else str(last.row)}

@@ -2,6 +2,7 @@
 
 delayed         the program's pending messages, in memory and in the store
 release         publishes each pending message when it is due
+listening       the clock of ``silence``, which stands still while the broker is unavailable
 silence         reports the sources that have stopped publishing
 silent_sources  keeps the reported sources, so that operators can list them
 """

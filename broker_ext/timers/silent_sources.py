@@ -16,13 +16,13 @@ EXPIRE_MAX: Final = 1000
 class SilentSource(NamedTuple):
     """A source that has sent nothing since its ``silent`` event, as it is stored.
 
-    period_ms: the source had sent nothing for at least this long before the event.
+    quiet_ms: the source had sent nothing for at least this long before the event.
     silent_ms: the broker time of the event.
     row: rises with each event, and ends the key of the state.
     """
 
     name: bytes
-    period_ms: int
+    quiet_ms: int
     silent_ms: int
     row: int
 
@@ -55,10 +55,10 @@ class SilentSources:
                 unwatched.append(SILENT.numbered(row))
         return unwatched
 
-    def add(self, name: bytes, period_ms: int) -> None:
+    def add(self, name: bytes, quiet_ms: int) -> None:
         """Add a source that has just become silent."""
         self._last_row = row = self._last_row + 1
-        source = SilentSource(name, period_ms, self._committer.clock.now_ms(), row)
+        source = SilentSource(name, quiet_ms, self._committer.clock.now_ms(), row)
         self._by_name[name] = source
         self._committer.submit(SILENT.put(source, SILENT.numbered(row)), wait=Wait.INTERVAL)
 

@@ -53,6 +53,7 @@ async def watched():
         for name in (b"1", b"2", b"3"):
             await device.deliver(b"sensors/" + name, b"1")
             broker.clock.advance(ms=60_000)
+            broker.core.silence.start()  # or the step of the clock would be an outage
             broker.core.silence.count(60_000)
             await broker.core.silence.look()
         await device.deliver(b"sensors/4", b"1")
@@ -175,7 +176,8 @@ async def test_silent_sources_are_listed_and_counted(watched, tmp_path, monkeypa
     now_ms = watched.clock.now_ms()
     async with controlled(watched, tmp_path):
         assert json.loads((await command(tmp_path, "silent", "--json")).stdout)["silent"] == [
-            {"source": f"sensors/{3 - age}", "silent_ms": now_ms - age * 60_000, "period_s": 60}
+            {"source": f"sensors/{3 - age}", "silent_ms": now_ms - age * 60_000}
+            | {"period_s": 60, "quiet_s": 60}
             for age in range(3)
         ]
         lines = (await command(tmp_path, "silent", "--search", "/2")).stdout.splitlines()

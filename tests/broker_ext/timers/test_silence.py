@@ -12,8 +12,11 @@ from broker_ext.inline.publish_checks import encode_output
 from broker_ext.sinks.state_order import key_of
 from broker_ext.timers.silence import NAME_BYTES_MAX, SOURCES
 from broker_ext.timers.silent_sources import KEPT_MS, SILENT
+from broker_ext.wire import Connack
 from storage.api import Entry, PutState
+from tests.broker_ext.bridges.steps import bridged, connected, in_time, publish
 from tests.support.mqtt import running, will
+from tests.support.waiting import until
 
 MINUTE = 60
 
@@ -160,6 +163,77 @@ async def test_a_frozen_broker_begins_the_period_again(watch):
     assert await watch.after(1) == ["silent s/hall"]
 
 
+@pytest.mark.promise("P23")
+@pytest.mark.parametrize(("pause_s", "grace_s"), [(3, 0), (60, 150)])
+async def test_an_outage_leaves_devices_time_to_reconnect(pause_s, grace_s):
+    async with watching({"s/+": "1m"}, will_recovery_delay_s=150) as watch:
+        await watch.report("s/dead")
+        await watch.after(30)
+        watch.broker.clock.advance(ms=pause_s * 1000)
+        await watch.silence.look()
+        await watch.report("s/buffered")
+        assert await watch.after(59 + grace_s) == ["active s/buffered"]
+        assert await watch.after(1) == ["silent s/dead", "silent s/buffered"]
+
+
+async def test_a_source_that_has_returned_after_an_outage_has_no_grace():
+    async with watching({"s/+": "1m"}, will_recovery_delay_s=150) as watch:
+        await watch.report("s/dead", "s/returns")
+        await watch.after(0)
+        watch.broker.clock.advance(ms=60_000)
+        await watch.silence.look()
+        await watch.after(5)
+        await watch.report("s/returns")
+        assert await watch.after(60) == ["silent s/returns"]
+
+
+async def test_a_saturated_disk_delays_an_alarm_by_one_period(monkeypatch):
+    async with watching({"s/+": "4s"}) as watch:
+        await watch.report("s/dead")
+        await watch.after(0)
+        monkeypatch.setattr(type(watch.broker.core.committer), "must_wait", lambda *_, **__: True)
+        silent = []
+        for _ in range(8):
+            watch.broker.clock.advance(ms=1000)
+            await watch.silence.look()
+            silent.append(watch.silent)
+        assert silent == [[]] * 7 + [["s/dead"]]
+
+
+@pytest.mark.parametrize(
+    ("is_bridge", "wait_s", "payload", "is_sign"),
+    [(True, 9, b"1", False), (True, 10, b"1", True), (True, 0, b"2", True), (False, 0, b"1", True)],
+)
+async def test_a_value_that_a_bridge_resends_is_no_sign_of_life(
+    watch, is_bridge, wait_s, payload, is_sign
+):
+    await publish(watch.broker, b"s/hall", b"1", retain=True)
+    client = await watch.broker.dial()
+    client.send(client.connect_packet(b"gateway", clean=True)._replace(is_bridge=is_bridge))
+    await client.next(Connack)
+    await watch.after(wait_s)
+    for _ in range(2):
+        client.publish(b"s/hall", payload, 0, retain=True)
+    await client.quiet()
+    assert await watch.after(0) == (["active s/hall"] if is_sign else [])
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+async def test_our_bridge_tells_a_first_report_from_a_fetched_value(qos):
+    async with running() as hub:
+        await publish(hub, b"s/dead", b"1", qos=qos, retain=True)
+        bridges = bridged(hub.port, {"pattern": "s/#", "direction": "in", "qos": 1})
+        async with running(bridges=bridges, **settings({"s/+": "10m"})) as edge:
+            await connected(edge)
+            end_s = edge.clock.monotonic() + 5
+            await in_time(edge, lambda: edge.clock.monotonic() >= end_s, hub)
+            assert edge.core.retained.get(b"s/dead")
+            assert edge.core.silence.active_count == 0
+            await publish(hub, b"s/new", b"1", qos=qos, retain=True)
+            await until(lambda: edge.core.retained.get(b"s/new"))
+            assert edge.core.silence.active_count == 1
+
+
 async def test_a_full_disk_suspends_events(watch):
     await watch.report("s/old")
     await watch.after(9 * MINUTE)
@@ -208,6 +282,19 @@ async def test_silent_sources_make_room_and_active_sources_do_not(caplog):
         await watch.report("s/c")
         assert (await watch.after(0), watch.silent) == (["active s/c"], ["s/b"])
         assert not watch.silence.lacks_room
+
+
+async def test_the_sources_of_a_removed_filter_make_room_first():
+    async with watching({"old/+": "10m"}) as watch:
+        await watch.report("old/a")
+        await watch.after(0)
+        await watch.broker.stop()
+        await watch.broker.start(**settings({"s/+": "10m"}, max_silence_sources=2))
+        await watch.report("s/dead")
+        await watch.after(10 * MINUTE)
+        await watch.report("s/new")
+        assert (await watch.after(0), watch.silent) == (["active s/new"], ["s/dead"])
+        assert len(await watch.broker.store.states_page(SOURCES.prefix)) == 1
 
 
 async def test_a_silent_source_is_kept_for_thirty_days(watch):

@@ -15,6 +15,7 @@ from tests.simulation.oracle.timeline import GRACE_S, matches
 ALARMS = "alarms"
 """The client whose persistent session receives these events."""
 SLACK_S = 0.05
+OUTAGE_S = 10.0
 STATES = ("silence: silent", "silence: silent after a start", "silence: active again")
 
 
@@ -89,8 +90,17 @@ class _Source:
         """Return when an alarm is due at the latest, without a further sign of life."""
         time = self._time
         due = time.by(heard, self._period_s + GRACE_S)
-        has_started = time.next_up(heard) < due
-        return time.by(heard, self._period_s + self._recovery_s + GRACE_S) if has_started else due
+        has_grace = time.next_up(heard) < due or self._has_outage(heard, due)
+        return time.by(heard, self._period_s + self._recovery_s + GRACE_S) if has_grace else due
+
+    def _has_outage(self, heard, due):
+        """Whether faults may have stopped the broker for so long that sources get a grace."""
+        begin = end = -inf
+        for first, last in sorted(self._time.faults):
+            begin, end = (begin if first < end + GRACE_S else first), max(end, last)
+            if end - begin + GRACE_S >= OUTAGE_S and begin < due and heard < end + 2 * GRACE_S:
+                return True
+        return False
 
     def _of_silent(self, active, silent):
         """The broker has to listen for one period without a break, or for two periods in all."""
