@@ -8,6 +8,7 @@ from typing import Final
 
 from broker_ext.attach import frames
 from broker_ext.attach.link import ProgramLink
+from broker_ext.attach.machine_clock import OFFSET_S
 from broker_ext.inline.client import InlineClient
 from broker_ext.inline.delivery import InlineDelivery
 from broker_ext.inline.sessions import InlineSessions
@@ -76,7 +77,7 @@ class ProgramFeeds:
         return frames.TakeReply(
             list(map(frames.pack_delivery, deliveries)),
             None if is_known else timeline,
-            clock.now_ms() - round(clock.monotonic() * 1000),
+            clock.now_ms() - round((clock.monotonic() - OFFSET_S) * 1000),
         )
 
     def close(self) -> None:

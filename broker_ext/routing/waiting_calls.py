@@ -19,13 +19,13 @@ class WaitingCalls:
     def __init__(self) -> None:
         self._timeouts: set[asyncio.Timeout] = set()
 
-    async def wait(self, storing: Awaitable[object]) -> None:
+    async def wait[Result](self, storing: Awaitable[Result]) -> Result:
         """Await ``storing``. Raises StoppedBeforeCommit if ``interrupt`` is called first."""
         timeout = asyncio.timeout(None)
         try:
             async with timeout:
                 self._timeouts.add(timeout)
-                await storing
+                return await storing
         except TimeoutError:
             if not timeout.expired():
                 raise

@@ -7,11 +7,12 @@ For the pytest fixtures ``mqtt_broker`` and ``durable_broker``, add
 from broker_ext.testing.broker import BackgroundBroker
 from broker_ext.testing.isolation import isolated
 from broker_ext.testing.letters import HandlerDeadLetter, dead_letters
-from broker_ext.testing.message import FakeMessage
+from broker_ext.testing.message import FakeCommand, FakeMessage
 from broker_ext.testing.time_travel import advance
 
 __all__ = [
     "BackgroundBroker",
+    "FakeCommand",
     "FakeMessage",
     "HandlerDeadLetter",
     "advance",

@@ -235,7 +235,7 @@ class StoreUnavailable(StoreError):
 
 @dataclass
 class StoreFull(StoreUnavailable):
-    """The disk is full, or the LMDB database has reached its maximum size."""
+    """The disk or the LMDB database is full, or the broker has reached a limit of its own."""
 
     code = 507
 

@@ -42,7 +42,6 @@ def follow_wall_clock(committer: Committer) -> None:
 def save_time(committer: Committer) -> None:
     """Store the current time at a stop. Otherwise the store would know only the time of the last
     write."""
-    follow_wall_clock(committer)
     clock = committer.clock
     if clock.now_ms() - committer.timeline.now_ms > STALE_MS:
         committer.timeline = committer.timeline.observed(ClockReading.of(clock), clock.now_ms())

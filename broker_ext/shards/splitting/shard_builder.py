@@ -7,6 +7,7 @@
 | a message of the history, with its offset and ENDED mark | every shard that needs the message |
 | groups | see ``groups`` |
 | the position in the shared log, group memberships | none, because the log will be new |
+| the records of sent and finished commands | none, because shards have no commands |
 | the rest, such as sinks, bridges, their outbox and ``history_filters`` | ``Placement.first`` |
 
 Other rows are left out instead of being deleted, so a split causes no losses, events or receipts.
@@ -19,6 +20,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
+from broker_ext.commands.finished import SECRET, TOTAL
+from broker_ext.commands.record import COMMANDS
 from broker_ext.events.presence import JOURNAL
 from broker_ext.events.reports import RESTORED_THROUGH
 from broker_ext.history.missing_sessions import MISSING
@@ -29,7 +32,7 @@ from broker_ext.sessions.plugin_subscriptions import SESSION_DB_IMPORTED
 from broker_ext.shards.log.states import MEMBERS, POSITION
 from broker_ext.shards.splitting.groups import DividedGroup, divide_groups
 from broker_ext.shards.splitting.placement import Placement
-from storage.api import GROUP, HISTORY_CLIENT_ID, Subscription, is_client_or_handler
+from storage.api import GROUP, HISTORY_CLIENT_ID, UNLISTED, Subscription, is_client_or_handler
 from storage.api.epochs import EPOCHS
 from storage.api.expired_notices import EXPIRED_NOTICES
 from storage.api.generations import is_later_generation
@@ -243,6 +246,8 @@ class ShardBuilder:
 
     def _takes_state(self, key: bytes) -> bool:
         if any(kind.has(key) for kind in (JOURNAL, POSITION, MEMBERS, UNRESOLVED, MISSING)):
+            return False
+        if key.startswith((COMMANDS.prefix, SECRET.prefix, TOTAL.prefix, UNLISTED)):
             return False
         for_all = (
             SESSION_DB_IMPORTED,

@@ -12,6 +12,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from broker_ext.commands.record import COMMANDS
 from broker_ext.shards.log.states import LogPosition
 from broker_ext.shards.maintenance.stopped_log import position_in
 from broker_ext.timers.delayed import DELAYED
@@ -152,6 +153,12 @@ def _must_be_splittable(txn: ReadTxn) -> None:
         reason = (
             "it has delayed messages, which shards cannot publish: wait until they are due, or "
             "cancel them with `amqtt-durable delayed`"
+        )
+        raise StoreUnusable("", reason)
+    if any(one.message is not None for _, one in states.of_kind(txn, COMMANDS)):
+        reason = (
+            "it has commands that are not sent yet, which shards cannot send: wait until they end, "
+            "or recall them with `amqtt-durable commands`"
         )
         raise StoreUnusable("", reason)
     if violations := check(txn):

@@ -1,16 +1,20 @@
 """Delayed messages on a manual clock, through crashes and a failing disk."""
 
 import asyncio
+import json
 import random
+from datetime import datetime, timedelta
 
 import pytest
 
-from broker_ext import StoreUnavailable
+from broker_ext import StoreFull, StoreUnavailable
+from broker_ext.inline.outputs import Cancellation
 from broker_ext.inline.publish_checks import encode_output
 from broker_ext.timers.delayed import DELAYED, LOSS_NAME
 from broker_ext.timers.release import SLICE_MESSAGES
 from storage.api import PutState
 from storage.api.generations import later_generation
+from storage.system.timeline import utc
 from tests.storage import faults
 from tests.support.mqtt import running
 from tests.support.waiting import until
@@ -128,13 +132,13 @@ async def test_at_a_limit_a_key_can_be_replaced_and_cancelled():
     async with running(max_delayed_messages=2, max_delayed_bytes=100) as broker:
         await delay(broker, "x", 60, key="a")
         assert not broker.core.delayed.is_full
-        with pytest.raises(ValueError, match="max_delayed_bytes"):
+        with pytest.raises(StoreFull, match="max_delayed_bytes"):
             await delay(broker, "x" * 90, 60, key="b")
         await delay(broker, "x" * 87, 60, key="b")
         assert broker.core.delayed.is_full
-        with pytest.raises(ValueError, match="max_delayed_messages"):
+        with pytest.raises(StoreFull, match="max_delayed_messages"):
             await delay(broker, "", 60, key="c")
-        with pytest.raises(ValueError, match="max_delayed_bytes"):
+        with pytest.raises(StoreFull, match="max_delayed_bytes"):
             await delay(broker, "larger", 60, key="a")
         await delay(broker, "y", 60, key="a")
         assert await broker.core.publisher.cancel("b")
@@ -194,6 +198,8 @@ async def test_pages_continue_after_a_message_that_has_gone(broker):
         {"delay": "soon"},
         {"delay": float("nan")},
         {"delay": float("inf")},
+        {"delay": datetime(2030, 1, 1)},  # noqa: DTZ001
+        {"delay": datetime.fromisoformat("9999-01-01T00:00Z")},
         {"delay": 1, "key": ""},
         {"delay": 1, "key": 7},
         {"delay": 1, "key": "k" * 4097},
@@ -213,7 +219,7 @@ async def test_an_overdue_message_waits_for_a_clean_session_and_delays_no_other(
     await delay(broker, "retained", 12, "state/a", retain=True)
     await delay(broker, "logged", 13, "log/a")
     await restart(broker)
-    await delay(broker, "newer than the start", 14)
+    await delay(broker, "newer than the start", 14, "cmd/b")
     await after(broker, 20)
     assert await broker.history() == [b"logged"]
     assert broker.core.retained.get(b"state/a").payload == b"retained"
@@ -238,17 +244,124 @@ async def test_a_waiting_message_precedes_a_later_one_of_its_topic(broker):
     assert await valve.payloads(2) == [b"first", b"second"]
 
 
-@pytest.mark.parametrize(("value", "received"), [("on", b"on"), ("", b"off")])
-async def test_a_waiting_message_does_not_follow_a_newer_retained_value(broker, value, received):
-    await delay(broker, "off", 10)
+NEWER = {
+    "plain": {},
+    "qos0": {"qos": 0},
+    "retained": {"retain": True},
+    "delayed": {"delay": 0},
+    "delayed qos0": {"delay": 0, "qos": 0},
+}
+
+
+@pytest.mark.promise("P22")
+@pytest.mark.parametrize("newer", NEWER)
+@pytest.mark.parametrize("qos", [0, 1])
+@pytest.mark.parametrize("is_set_aside", [False, True])
+async def test_a_newer_message_first_publishes_the_overdue_ones(broker, newer, qos, is_set_aside):
+    await delay(broker, "open", 10, qos=qos)
+    await delay(broker, "not due", 99)
+    await restart(broker)
+    if is_set_aside:
+        await after(broker, 11)
+    else:
+        broker.clock.advance(ms=11_000)
+    valve = await broker.subscriber(b"valve", b"cmd/a", clean=True)
+    await broker.core.publisher.publish(encode_output("cmd/a", "close", **NEWER[newer]))
+    await after(broker, 0)
+    assert await valve.payloads(2) == [b"open", b"close"]
+    assert pending(broker) == [b"not due"]
+
+
+@pytest.mark.parametrize("newer", [*NEWER, "only retained"])
+async def test_a_newer_message_ends_the_wait_even_without_a_subscriber(broker, newer):
+    await delay(broker, "open", 10)
+    await delay(broker, "waits", 10, "cmd/b")
     await restart(broker)
     await after(broker, 10)
-    await broker.core.publisher.publish(encode_output("cmd/a", value, retain=True))
-    lamp = await broker.subscriber(b"lamp", b"cmd/a", clean=True)
+    if newer in NEWER:
+        await broker.core.publisher.publish(encode_output("cmd/a", "close", **NEWER[newer]))
+    else:
+        broker.core.router.retain(b"cmd/a", b"close", 1)
     await after(broker, 0)
-    assert await lamp.payloads(1) == [received]
-    await lamp.quiet()
-    assert (pending(broker), broker.core.metrics.superseded) == ([], len(value) > 0)
+    assert pending(broker) == [b"waits"]
+
+
+@pytest.mark.promise("P22")
+@pytest.mark.parametrize("session", ["clean", "persistent", "beside an offline one", "shared"])
+async def test_qos0_that_a_newer_message_releases_is_sent_only_after_its_commit(broker, session):
+    await delay(broker, "open", 10, qos=0)
+    if session == "beside an offline one":
+        await broker.offline_session(b"other", b"cmd/a")
+    topic_filter = b"$share/g/cmd/a" if session == "shared" else b"cmd/a"
+    valve = await broker.subscriber(b"valve", topic_filter, clean=session in {"clean", "shared"})
+    await broker.settled()
+    broker.clock.advance(ms=10_000)
+    broker.store.hang_submit()
+    broker.core.router.publish(b"cmd/a", b"close", 0)
+    await valve.quiet()
+    await restart(broker)
+    assert pending(broker) == [b"open"]
+
+
+async def test_due_messages_of_many_topics_share_a_commit_whatever_their_qos(broker):
+    for number in range(SLICE_MESSAGES):
+        await delay(broker, number, 10, f"log/{number}", qos=number % 2, wait=False)
+    broker.clock.advance(ms=10_000)
+    assert len(broker.core.release._next_slice()) == SLICE_MESSAGES
+
+
+async def test_equal_moments_keep_the_order_of_the_calls(broker):
+    moment = utc(broker.core.timeline.date_of(broker.clock.now_ms())) + timedelta(minutes=1)
+    for payload in "on", "off":
+        await delay(broker, payload, moment, "log/a")
+        await after(broker, 1)
+    await after(broker, 57.9)
+    assert await broker.history() == []
+    await after(broker, 0.1)
+    assert await broker.history() == [b"on", b"off"]
+
+
+@pytest.mark.parametrize("retain", [False, True])
+async def test_a_message_that_expires_unpublished_is_reported(caplog, retain):
+    async with running(receipts=["cmd/#"]) as broker:
+        backend = await broker.subscriber(b"backend", b"$events/dropped/#", clean=True)
+        broker.core.router.retain(b"cmd/0", b"open", 1)
+        for number in range(5):
+            await delay(broker, "close", 10, f"cmd/{number}", expiry=5, retain=retain)
+        await after(broker, 15)
+        receipts = [json.loads(one) for one in await backend.payloads(5)]
+        assert [(one["topic"], one["reason"], one["in_flight"]) for one in receipts] == [
+            (f"cmd/{number}", "expired", False) for number in range(5)
+        ]
+        assert (broker.core.retained.get(b"cmd/0") is None) == retain
+        (problem,) = broker.core.events.problems.of("", broker.clock.now_ms(), is_online=False)
+        assert problem.kind == "delayed_expired"
+        assert problem.text.startswith("5 delayed")
+        assert ("cmd/2" in problem.text, "cmd/3" in problem.text) == (True, False)
+        assert caplog.text.count("has expired before it could be published") == 3
+
+
+async def test_a_message_that_expires_after_it_was_published_is_no_problem(broker):
+    await delay(broker, "close", 10, "log/a", expiry=5)
+    await after(broker, 10)
+    await after(broker, 10)
+    assert broker.core.events.problems.of("", broker.clock.now_ms(), is_online=False) == []
+
+
+async def test_the_answers_of_one_call_fit_together_or_not_at_all():
+    def delays(*keys, size=1):
+        return [encode_output("cmd/a", "x" * size, delay=60, key=key) for key in keys]
+
+    async with running(max_delayed_messages=2, max_delayed_bytes=100) as broker:
+        publisher = broker.core.publisher
+        with pytest.raises(StoreFull, match="max_delayed_messages"):
+            await publisher.prepare(delays("a", None, None))
+        with pytest.raises(StoreFull, match="max_delayed_bytes"):
+            await publisher.prepare(delays("a", "b", size=50))
+        answers = [*delays("a", "b", "a", "b", size=40), Cancellation("a"), *delays("c")]
+        await publisher.prepare(answers)
+        publisher.route(answers)
+        assert [one.key for one in broker.core.delayed.pending()] == ["b", "c"]
 
 
 async def test_the_wait_for_a_subscriber_ends_with_the_recovery_delay(broker):
