@@ -172,6 +172,7 @@ def test_the_page_recovers_and_shows_no_old_reading_as_live(site, chromium):
             valve.subscribe("cmd/roses")
             page.click("Open for 2 minutes", "tbody tr:first-child")
             assert valve.take(1) == [b"open"]
+            page.shows("roses: ", "#result")
     finally:
         chromium.get("about:blank")
 
@@ -186,6 +187,23 @@ def test_streams_get_only_live_readings_also_during_a_replay(site):
         for events in streams:
             assert list(next(filter(None, events))) == ["lawn"]
     assert rows("irrigation.db", "SELECT count(*) FROM readings WHERE device = 'roses'") == [(1,)]
+
+
+@pytest.mark.parametrize("site", ["embedded"], indirect=True)
+def test_a_database_that_is_newer_than_a_device_lists_the_device(site):
+    def listed():
+        with site.request("/devices") as response:
+            return [(one["name"], one["moisture"], one["is_silent"]) for one in json.load(response)]
+
+    site.measure("roses", 30)
+    wait_until(lambda: rows("irrigation.db", "SELECT 1 FROM devices") and listed()[0][1])
+    site.application.terminate()
+    site.application.wait(TIMEOUT_S)
+    Path("irrigation.db").unlink()
+    sh("python database.py")
+    site.start_application()
+    site.measure("roses", 31)
+    wait_until(lambda: listed() == [("roses", 31, False)])
 
 
 @pytest.mark.nightly

@@ -4,7 +4,7 @@ import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from database import Device, Reading, new_engine, sessions
+from database import Device, Reading, Sensor, new_engine, sessions
 from pydantic import BaseModel, Field, FiniteFloat
 from sqlalchemy import exc, select
 
@@ -56,6 +56,9 @@ async def store_readings(messages: list[InlineMessage[Measurement]]) -> None:
             for message in messages
             if message.id not in stored
         )
+        names = {message.params["device"] for message in messages}
+        known = await session.scalars(select(Sensor.name).where(Sensor.name.in_(names)))
+        session.add_all(Sensor(name=name) for name in names.difference(known))
 
 
 @broker.handler(

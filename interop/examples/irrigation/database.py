@@ -24,7 +24,17 @@ class Reading(Base):
     measured: Mapped[float]
 
 
+class Sensor(Base):
+    """Each device that has a reading, so that listing the devices need not scan all readings."""
+
+    __tablename__ = "sensors"
+
+    name: Mapped[str] = mapped_column(String(64), primary_key=True)
+
+
 class Device(Base):
+    """The last event of each device. A device may have had none since the database was created."""
+
     __tablename__ = "devices"
 
     name: Mapped[str] = mapped_column(String(64), primary_key=True)

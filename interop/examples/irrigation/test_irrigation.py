@@ -2,8 +2,11 @@
 
 import asyncio
 import json
+import queue
+import threading
 import time
 
+import paho.mqtt.client as mqtt
 import pytest
 from backend import HERE, broker
 from database import create_tables
@@ -45,16 +48,33 @@ def test_the_newest_valid_reading_is_listed(client):
     assert len(client.portal.call(dead_letters, broker, "readings")) == 1
 
 
-def test_a_valve_closes_once_after_the_latest_request(client):
-    commands = []
-    record = broker.handler("valve", "cmd/roses", payload=str)
-    client.portal.call(record, lambda message: commands.append(message.data))
+@pytest.fixture
+def valve(client):  # noqa: ARG001 - the broker must run
+    """The valve `roses`. Calling the fixture returns the valve's next command."""
+    commands, subscribed = queue.Queue(), threading.Event()
+    device = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, "roses")
+    device.on_connect = lambda *_: device.subscribe("cmd/roses", qos=1)
+    device.on_subscribe = lambda *_: subscribed.set()
+    device.on_message = lambda _client, _userdata, message: commands.put(message.payload)
+    device.connect("127.0.0.1", broker.port)
+    device.loop_start()
+    assert subscribed.wait(20)
+    yield lambda: commands.get(timeout=20)
+    device.disconnect()
+    device.loop_stop()
+
+
+def test_a_valve_closes_once_after_the_latest_request(client, valve):
     client.post("/devices/roses/open?minutes=5")
     client.post("/devices/roses/open?minutes=20")
     wait(client, "15m")
-    assert commands == ["open", "open"]
+    client.post("/devices/roses/open?minutes=20")
     wait(client, "1h")
-    assert commands == ["open", "open", "close"]
+    assert [valve() for _ in range(4)] == [b"open", b"open", b"open", b"close"]
+
+
+def test_a_request_reports_a_valve_that_has_never_connected(client):
+    assert client.post("/devices/lawn/open?minutes=5").json() == "dropped (no_subscriber)"
 
 
 def test_a_device_is_silent_until_its_next_reading(client):
