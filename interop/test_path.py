@@ -25,7 +25,7 @@ from tests.broker_ext.access.deployment import program
 from tests.support.device import Device
 from tests.support.manual import PAGES
 from tests.support.ports import free_port, is_listening
-from tests.support.processes import START_S, background
+from tests.support.processes import START_S, background, run
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.campaign, pytest.mark.linux("systemd"), pytest.mark.timeout(600)]
@@ -155,6 +155,22 @@ def lose_and_replay(reader):
     assert readings(file) == before
 
 
+def schedule_backups(reader):
+    """Install the job of the page `backup`, and run its command beside seven older backups."""
+    page = (PAGES / "backup.md").read_text()
+    reader.follow(page.partition("## Schedule backups")[2].partition("\n## ")[0])
+    folder = Path(reader.localized("/var/backups/amqtt-durable"))
+    older = [folder / f"2020-01-0{day}T030000Z" for day in range(1, 8)]
+    for one in (*older, folder / "new/.store.incoming"):
+        one.mkdir(parents=True)
+    unit = Path(reader.localized("/etc/systemd/system/amqtt-durable-backup.service")).read_text()
+    subprocess.run(re.search("ExecStart=(.+)", unit)[1].split(), cwd="/", check=True)
+    *kept, newest = sorted(folder.iterdir())
+    assert kept == older[1:]
+    assert sorted(one.name for one in newest.iterdir()) == ["admin.token", "passwd", "store"]
+    assert run("restore", str(newest / "store"), "--data", "restored").code == 0
+
+
 def attach_and_move_back(reader):
     """Follow the page `attach`. The device does not reconnect by itself."""
     page = (PAGES / "attach.md").read_text()
@@ -219,6 +235,7 @@ def test_one_program_grows_from_the_tutorial_to_the_unit(terminals, tmp_path, mo
         embedded.send_signal(signal.SIGHUP)
         reader.follow(first_device)
         lose_and_replay(reader)
+        schedule_backups(reader)
     attach_and_move_back(reader)
     stored = readings(tmp_path / "var/lib/backend/readings.db")
     assert stored == [("kitchen", value) for value in (18.5, 1, 22, 3)]

@@ -35,7 +35,7 @@ RUN_BY = {
     "acl": (2, [PATH]),
     "amqtt": (1, [INLINE]),
     "attach": (7, [PATH]),
-    "backup": (5, [CLI]),
+    "backup": (7, [CLI, PATH]),
     "batches": (1, [INLINE]),
     "commander": (
         5,

@@ -33,7 +33,8 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 def test_the_backup_commands_run() -> None:
-    backup, *stopped = blocks("backup", "sh")
+    """`interop/test_path.py` runs the scheduled backup, whose blocks have headings."""
+    backup, *stopped = (one for one in blocks("backup", "sh") if not one.startswith("# "))
     assert len(stopped) == 4
     with serving(*ANYWHERE):
         sh(backup)
