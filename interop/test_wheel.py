@@ -49,7 +49,7 @@ RUN_BY = {
     "cluster": (5, ["tests/broker_ext/cluster/test_manual.py"]),
     "containers": (2, [TUTORIAL, HOSTED]),
     "dashboard": (1, [INLINE]),
-    "delayed": (3, [INLINE]),
+    "delayed": (3, [INLINE, "interop/test_delayed_manual.py"]),
     "devices": (2, [PATH]),
     "edits": (
         1,
