@@ -17,7 +17,7 @@ export const hasSessions = (state) => Boolean(state.at_ms) && !isStandby(state);
 const VIEWS = [
   { title: "Overview", ids: ["overview", "hour", "shards", "problems", "silent", "publishers"], has: () => true },
   { title: "Sessions", ids: ["sessions", "groups"], has: hasSessions },
-  { title: "Messages", ids: ["messages", "retained", "live", "publish", "delayed", "message"], has: hasSessions },
+  { title: "Messages", ids: ["messages", "retained", "live", "publish", "delayed", "commands", "message"], has: hasSessions },
   { title: "Delivery", ids: ["delivery", "handlers", "sinks", "losses", "letters"], has: hasSessions },
   { title: "Events", ids: ["events"], has: (state) => state.at_ms },
   { title: "Users", ids: ["users"], has: (state) => state.at_ms },

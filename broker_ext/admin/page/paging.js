@@ -23,6 +23,7 @@ const LISTS = {
   groups: { id: "name", rows: (page) => page.groups },
   retained: { id: "topic", rows: (page) => page.retained },
   delayed: { id: "number", rows: (page) => page.delayed },
+  commands: { id: "id", rows: (page) => page.commands },
   silent: { id: "source", rows: (page) => page.silent },
   users: { id: "user", rows: (page) => page.users },
   outbox_dead_letters: { id: "id", rows: (page) => page.dead_letters },

@@ -34,6 +34,7 @@ ARGUMENTS = {
     "gap_dismiss": {"client_id": "$inline/app"},
     "replay_progress": {"handler": "app"},
     "replay_cancel": {"handler": "app"},
+    "command_recall": {"id": "c"},
     "delayed_cancel": {"key": "k"},
     "assign": {"user": "alice", "client_id": "offline"},
     "forget": {"client_id": "offline"},

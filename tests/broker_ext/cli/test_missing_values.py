@@ -20,7 +20,7 @@ from broker_ext.cli import app
 from broker_ext.config.bridges import BRIDGE_PREFIX
 from broker_ext.config.data_directory import DATA_VARIABLE
 from broker_ext.history.resume import is_blank
-from broker_ext.inline.publish_checks import encode_output
+from broker_ext.inline.publish_checks import encode_command, encode_output
 from storage import open_store
 from storage.api import SINK_PREFIX
 from storage.encryption.keys import add_key
@@ -100,6 +100,7 @@ COMMANDS = [
         {"retained r/1"},
         same("MESSAGE", [EMPTY, NULL], {"retained r/1"}),
     ),
+    Use("commands", {"--recall": "c", **LIVE}, {"command c"}),
     Use("delayed", {"--cancel": "k", **LIVE}, {"delayed 1"}),
     Use("delayed", {"--cancel-number": "2", **LIVE}, {"delayed 2"}),
     Use("publish --qos=1 t new", {"--delay": "1h", "--key": "k", **LIVE}, {"delayed 1"}),
@@ -165,6 +166,7 @@ ROUTES = [
         {("from_user", EMPTY): ANONYMOUS, ("user", EMPTY): ANN},
     ),
     Use("kick", {"client_id": "ann-1"}, {"session ann-1"}),
+    Use("command_recall", {"id": "c"}, {"command c"}),
     Use("delayed_cancel", {"key": "k"}, {"delayed 1"}),
     Use("delayed_cancel", {"number": 2}, {"delayed 2"}),
     Use("publish", {"topic": "t", "delay_ms": 60_000, "key": "k"}, {"delayed 1"}),
@@ -199,7 +201,7 @@ HARMLESS_ROUTES = {
     *("sessions", "placed_sessions", "session", "session_counts", "problems", "users", "about"),
     *("reload", "events", "figures", "history", "hour", "groups", "losses", "trace", "bridges"),
     *("message_show", "retained", "retained_show", "rekey_progress", "reload_dry_run"),
-    *("delayed", "silent"),
+    *("delayed", "commands", "silent"),
     *("replay", "replay_progress", "replay_cancel", "user_changed", "group_backlogs"),
     *("outbox_backlog", "outbox_dead_letters", "outbox_show", "outbox_audit", "outbox_parked"),
     *("shards", "shard_catch_up", "cluster", "cluster_catch_up", "gap_dismiss"),
@@ -257,6 +259,8 @@ class Site:
             found[f"letter {letter.id}"] = letter.reissued_as
         for pending in core.delayed.pending():
             found[f"delayed {pending.number}"] = pending
+        for one in core.commands.table.records.values():
+            found[f"command {one.id}"] = one.reason
         return found | self._files()
 
     def _files(self):
@@ -316,6 +320,7 @@ async def site(tmp_path, monkeypatch):
             await dead_letter(broker, topic)
         for key in ("k", None):
             await broker.core.publisher.publish(encode_output("t", "old", delay="1h", key=key))
+        await broker.core.publisher.publish(encode_command("bob", "", id="c", delay="1h", expiry=9))
         for prefix in (SINK_PREFIX, BRIDGE_PREFIX):
             await park(broker, b"gone", "t", prefix)
         await online.quiet()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker_ext.inline.publish_checks import encode_output
+from broker_ext.inline.publish_checks import encode_command, encode_output
 from tests.broker_ext.inline.programs import add, idle
 from tests.broker_ext.shards.in_process import sharded
 
@@ -35,6 +35,8 @@ async def test_a_shard_refuses_a_delay_and_has_nothing_to_cancel(tmp_path):
         with pytest.raises(ValueError, match="delay cannot be used with shards"):
             await publisher.publish(encode_output("out", "close", delay=1))
         assert not await publisher.cancel("a")
+        with pytest.raises(ValueError, match="send cannot be used with shards"):
+            await publisher.publish(encode_command("door", "open", expiry=60))
 
 
 async def test_a_typed_handler_gets_the_readings_of_another_shard(tmp_path, monkeypatch):

@@ -33,6 +33,7 @@ from storage.engine.reporting import stale
 from storage.rows.checksum import with_crc
 from storage.rows.kv import Space
 from storage.rows.meta import Applied
+from tests.broker_ext.commands import steps as commands
 from tests.broker_ext.events.backend import OPTIONS, assert_nothing_is_left, heard, listen, send
 from tests.broker_ext.sessions.followers import REFUSED, after, ask, last, place, reader, verdict
 from tests.broker_ext.shards.killed import is_killed
@@ -500,6 +501,16 @@ async def test_pending_delayed_messages_are_refused_until_they_are_cancelled(old
     assert "it has delayed messages" in await split(old, 2, new, code=1)
     async with alone(old) as broker:
         assert await broker.core.publisher.cancel("a")
+    await split(old, 2, new)
+
+
+async def test_unsent_commands_are_refused_until_they_are_recalled(old, new):
+    await write_fleet(old)
+    async with alone(old) as broker:
+        await commands.send(broker, delay="1h")
+    assert "it has commands" in await split(old, 2, new, code=1)
+    async with alone(old) as broker:
+        assert await commands.cancel(broker)
     await split(old, 2, new)
 
 
