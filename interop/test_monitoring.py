@@ -23,7 +23,7 @@ from broker_ext.config.bridges import bridges_settings
 from broker_ext.config.settings import AdminSettings
 from broker_ext.config.silence import silence_rules
 from broker_ext.config.sinks import WebhookSettings
-from broker_ext.inline.publish_checks import encode_output
+from broker_ext.inline.publish_checks import encode_command, encode_output
 from broker_ext.metrics.problem_kinds import ProblemKind
 from broker_ext.sinks.qos0_buffer import Qos0Drop
 from interop.support.prometheus import FIRING, check_alerts, require, scrape
@@ -94,6 +94,8 @@ CHECKS = {
     "passwords": ("HealthCheckWarns", "2,000 password check"),
     "retained": ("HealthCheckWarns", "90% of max_retained_messages"),
     "delayed": ("HealthCheckWarns", "new delays are refused"),
+    "expired": ("DelayedMessagesExpired", "delayed expired|never published|have expired before"),
+    "commands": ("HealthCheckWarns", "new ids are refused"),
     "silence": ("HealthCheckWarns", "a source is not watched"),
     "filters": (
         "FilterMatchesNothing",
@@ -137,6 +139,8 @@ async def upset_by_traffic(broker, check):
             await until(lambda: len(broker.core.retained) == 9)
         case "delayed":
             await broker.core.publisher.publish(encode_output("cmd/1", "close", delay="1d"))
+        case "commands":
+            await broker.core.publisher.publish(encode_command("door", "", delay="1d", expiry=1))
         case "silence":
             for topic in (b"sensors/1", b"sensors/2"):
                 await publisher.deliver(topic, b"1")
@@ -161,7 +165,7 @@ async def upset(site, check):
             site.disk.free = site.disk.total * 0.03
         case "sessions" | "sinks" | "qos0" | "bridge_version" | "retained" | "parked":
             await upset_by_traffic(broker, check)
-        case "delayed" | "silence":
+        case "delayed" | "commands" | "silence":
             await upset_by_traffic(broker, check)
         case "logins":
             core.events.problems.login_check_failed(now_ms)
@@ -195,6 +199,7 @@ async def test_a_check_shows_once_in_each_view(check, tmp_path, monkeypatch, chr
     hook = WebhookSettings(name="erp", filters=("orders",), url=f"http://127.0.0.1:{free_port()}/")
     limits = {"max_messages": 10, "max_retained_messages": 10, "max_delayed_messages": 1}
     limits |= {"silence": silence_rules({"sensors/+": "1d"}), "max_silence_sources": 1}
+    limits |= {"max_open_command_bytes": 800}
     async with (
         running() as hub,
         monitored(

@@ -148,6 +148,7 @@ export function Trace({ asked, offset, revisits, shards, now }) {
       ${isPending(trail) && html`<${Freshness} what="Outcomes" current=${freshness} now=${now} />`}
       ${trail?.retained && html`<${RetainedMessage} ...${trail.retained} />`}
       ${trail?.delayed && html`<${DelayedMessages} ...${trail.delayed} />`}
-      ${trail && (trail.message.offset > 0 || !(trail.retained || trail.delayed)) && html`<${Trail} ...${trail} />`}
+      ${trail?.commands > 0 && html`<p>Scheduled or queued <a href="#commands">commands</a> of this topic: ${count(trail.commands)}. They are not in the history yet.</p>`}
+      ${trail && (trail.message.offset > 0 || !(trail.retained || trail.delayed || trail.commands)) && html`<${Trail} ...${trail} />`}
     </section>`;
 }
