@@ -121,7 +121,14 @@ async def _read_beyond_the_head(read, subscription, after, head):
 
 
 def _route_in_the_next_commit(route, release, pending):
+    if release._delayed.is_queued(pending):
+        release._delayed.remove(pending)
     release._committer.after(lambda: route(release, pending))
+
+
+def _let_newer_messages_pass(publish_due, waiting, topic, now_ms, last=None):
+    if last is not None:
+        publish_due(waiting, topic, now_ms, last)
 
 
 async def _forget_finished_ids(_, _finished, ids):
@@ -133,8 +140,8 @@ def _cancel_whatever_was_sent(cancel, commands, lookup):
     return True
 
 
-def _take_any_reply(replied, commands, message):
-    return any(replied(commands, message._replace(origin=one.encode())) for one in LOCKS)
+def _take_any_reply(replied, devices, message):
+    return any(replied(devices, message._replace(origin=one.encode())) for one in LOCKS)
 
 
 MUTATIONS = {
@@ -216,33 +223,45 @@ MUTATIONS = {
         "followers",
     ),
     "due-message-is-routed-after-its-deletion": Mutation(
-        "broker_ext.timers.release.DelayedRelease._route",
+        "broker_ext.timers.release.DelayedRelease._publish",
         _route_in_the_next_commit,
         "lost-delay",
         "delays",
     ),
+    "plain-message-overtakes-an-overdue-one": Mutation(
+        "broker_ext.routing.waiting.WaitingMessages.publish_due",
+        _let_newer_messages_pass,
+        "overtaken",
+        "delays",
+    ),
+    "expired-value-leaves-the-older-one": Mutation(
+        "broker_ext.timers.expired.ExpiredDelays.drop",
+        lambda drop, expired, message: drop(expired, message._replace(flags=0)),
+        "stale-retained",
+        "delays",
+    ),
     "finished-command-is-sent-again": Mutation(
-        "broker_ext.inline.finished_commands.FinishedCommands.read",
+        "broker_ext.commands.finished.FinishedCommands.read",
         _forget_finished_ids,
         "command-twice",
         "commands",
     ),
     "sent-command-is-cancelled": Mutation(
-        "broker_ext.inline.commands.ProgramCommands.cancel",
+        "broker_ext.commands.service.CommandService.cancel",
         _cancel_whatever_was_sent,
         "false-status",
         "commands",
     ),
     "reply-of-another-client-counts": Mutation(
-        "broker_ext.inline.commands.ProgramCommands._replied",
+        "broker_ext.commands.devices.CommandDevices._replied",
         _take_any_reply,
         "false-status",
         "commands",
     ),
     "plain-message-overtakes-a-command": Mutation(
-        "broker_ext.inline.commands.ProgramCommands._before_routing",
-        lambda _, commands, message: commands._replied(message),
-        "overtaken-command",
+        "broker_ext.routing.waiting.WaitingMessages.publish_due",
+        _let_newer_messages_pass,
+        "overtaken",
         "commands",
     ),
     "handler-acknowledges-before-its-output": Mutation(

@@ -85,7 +85,7 @@ def call(world, process, broker, verb, command_id, command=None):
 
 
 def obey(world, message, call_number):
-    """Carry out the word "send:ID:DELAY_S" in the payload of a message."""
+    """Carry out the words "send:ID:SECONDS" and "recall:ID" in the payload of a message."""
     for word in message.payload.decode().split():
         match word.split(":"):
             case "send", command_id, delay_s:
@@ -93,7 +93,10 @@ def obey(world, message, call_number):
                 command = Command(lock, topic_of(lock), 8, float(delay_s), replies)
                 arguments, options = _arguments(command_id, command)
                 message.send(*arguments, **options)
+            case "recall", command_id:
+                command = None
+                message.cancel(id=command_id)
             case _:
                 continue
-        fields = word.partition(":")[0], command_id, command, "", None, call_number
+        fields = "send" if command else "cancel", command_id, command, "", None, call_number
         world.facts.add(Requested, world.facts.tick(), *fields)

@@ -160,11 +160,7 @@ class CommandScript(AddedScript):
             command = self._send(lock, topic=topic, expiry_s=12)
         if self.maybe(0.4):
             self.fault()
-        after_s = self.chance.choice([0, self._soon(), 0.7])
-        if self.maybe(0.5):
-            self.add(self.sender, "publish", after_s, topic=topic)
-        else:
-            self.step(after_s, "publish", {"device": lock, "topic": topic})
+        self.publish_plain(lock, topic, self.chance.choice([0, self._soon(), 0.7]))
         self._follow_up(command)
         self._return(lock, 0.2)
 
@@ -211,9 +207,11 @@ class CommandScript(AddedScript):
         self._follow_up(newer)
 
     def ask_handlers(self, _lock):
-        """Messages tell the handlers to send one command, in calls that may fail or be killed."""
+        """Messages tell the handlers to send a command, and perhaps to cancel it."""
         command_id = self._new_command(LOCKS[0])["command_id"]
         order = f"send:{command_id}:{self.chance.choice([0, 0, 4])}"
         for _ in range(self.chance.choice([1, 2])):
             self.order_handlers([order])
+        if self.maybe(0.5):
+            self.order_handlers([f"recall:{command_id}"])
         self._ask("status", self._sent[command_id], 0.6)

@@ -116,12 +116,12 @@ class Attached(Hosted):
             await broker.__aexit__()
         self.world.loop.later(0, self._exit, process)
 
-    async def _connect(self, link):
+    async def _connect(self, link, purpose=LinkPurpose.ATTACH):
         broker = self.node.process
         if not broker.is_alive or broker.operations is None:
             raise NoBroker("no broker is running")
         try:
-            of_broker = broker.call(broker.admit, RELEASE, LinkPurpose.ATTACH)
+            of_broker = broker.call(broker.admit, RELEASE, purpose)
         except OperationRefused as refusal:
             raise BrokerBusy(str(refusal)) from None
         of_broker.ask = partial(self._ask_program, of_broker.ask)

@@ -30,6 +30,7 @@ dead_letters    what sessions have given up
 followers   what follows a position, and the truth of each 409 and 410
 delayed     delayed messages, their replacements and their cancels
 silence     the reports of active and silent sources
+waiting     the order of a topic with overdue messages or queued commands
 command_calls       the calls and arrivals of each id of ``send``
 program_commands    the commands of ``send``, and their status
 """

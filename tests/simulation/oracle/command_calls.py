@@ -89,15 +89,6 @@ def _possible(calls, verb):
     return [one for one in calls if one.fact.verb == verb and not one.is_void]
 
 
-def arrivals_by_id(evidence):
-    """Return what the locks and the auditor have read, by the first word of its payload."""
-    arrivals = defaultdict(list)
-    for client in (*LOCKS, AUDITOR):
-        for one in (one for link in evidence.links.get(client, ()) for one in link.arrivals):
-            arrivals[one.packet.payload.split()[0].decode()].append(one)
-    return arrivals
-
-
 def replies_by_id(evidence):
     """Return the payload and the message of each reply, by the id that the reply names."""
     replies = defaultdict(dict)

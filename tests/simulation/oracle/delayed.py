@@ -5,11 +5,12 @@ each between its beginning and its end. Only the valve and the lamp subscribe to
 """
 
 from collections import defaultdict
+from itertools import chain
 from math import inf
 from typing import NamedTuple
 
 from tests.simulation.facts import Timed
-from tests.simulation.oracle import manual
+from tests.simulation.oracle import manual, waiting
 from tests.simulation.oracle.deliveries import TRANSIT_S, count_deliveries
 from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.stalls import STALL_S
@@ -27,6 +28,8 @@ MESSAGE_BYTES_MAX = 200
 STATES = (
     *(f"delay: {what}" for what in ("published", "published after a start", "replaced", "full")),
     "delay: waits for a subscriber",
+    "delay: a plain message follows a waiting one",
+    "delay: a retained message expires unpublished",
     *(f"delay: cancel {what} a race" for what in ("wins", "loses")),
 )
 
@@ -88,10 +91,10 @@ def _wrong_refusal(evidence, change, changes):
     time, fact = evidence.time, change.fact
     if fact.at > time.by(fact.since, STALL_S):
         return "gets no answer"
-    if fact.result == "unavailable" and not time.has_trouble(fact.since - GRACE_S, fact.at):
-        return "is refused without a fault"
-    if fact.result != "full":
+    if time.has_trouble(fact.since - GRACE_S, fact.at):
         return ""
+    if fact.result != "full":
+        return "is refused without a fault" if fact.result == "unavailable" else ""
     evidence.reached["delay: full"] += 1
     pending = {
         one.fact.key or one.fact.at
@@ -123,20 +126,33 @@ def of_changes(evidence, changes):
     """Check the changes of some keys, which no other change uses."""
     if not changes:  # a world without delays may have clients of the same names
         return
-    arrivals, by_key = defaultdict(list), defaultdict(list)
-    for link in (*evidence.links.get(VALVE, ()), *evidence.links.get(LAMP, ())):
-        for arrival in link.arrivals:
-            arrivals[int(arrival.packet.payload.split()[0])].append(arrival)
+    arrivals, by_key = waiting.arrivals_by_name(evidence), defaultdict(list)
+    plain = list(waiting.plain_messages(evidence, arrivals))
+    messages = [one for one in changes if one.fact.delay and not one.is_void]
     for change in changes:
         by_key[change.fact.key or change.fact.at].append(change)
     for of_key in by_key.values():
-        yield from _Key(evidence, of_key, arrivals).findings()
+        yield from _Key(evidence, of_key, arrivals, messages, plain).findings()
+    placed = [_placed(one, arrivals[str(one.fact.delay.number)]) for one in messages]
+    yield from waiting.findings(evidence, placed, plain, "delay")
+
+
+def _placed(message, arrivals):
+    delay, live = message.fact.delay, [one for one in arrivals if not one.packet.retain]
+    return waiting.Placed(
+        str(message), delay.topic, delay.qos, message.earliest, message.latest, live
+    )
 
 
 class _Key:
-    """The changes of one key, or one message without a key."""
+    """The changes of one key, or one message without a key.
 
-    def __init__(self, evidence, changes, arrivals):
+    messages, plain: the delayed messages of all keys, and the messages without a delay.
+    """
+
+    def __init__(self, evidence, changes, arrivals, messages, plain):
+        self._messages = messages
+        self._plain = plain
         self._evidence = evidence
         self._time = evidence.time
         self._changes = changes
@@ -150,10 +166,11 @@ class _Key:
                 problems = self._of_published(change, arrivals)
             else:
                 problems = self._of_missing(change)
+            problems = chain(problems, self._of_older_values(change))
             yield from (Finding(rule, f"{change} {text}", at) for rule, text, at in problems)
 
     def _arrivals_of(self, message):
-        return self._arrivals[message.fact.delay.number]
+        return self._arrivals[str(message.fact.delay.number)]
 
     def _successors(self, message):
         """Return the changes that have certainly replaced or cancelled a message, if pending."""
@@ -189,6 +206,24 @@ class _Key:
         expired = message.latest + (delay.expiry_s or inf)
         if not first.packet.dup and first.at > time.by(expired, TRANSIT_S):
             yield "expired", "is published after its expiry", first.at
+
+    def _of_older_values(self, message):
+        """A retained message leaves no older value, even if it expires before it is published."""
+        time, delay = self._time, message.fact.delay
+        if not (delay and delay.retain and message.is_certain):
+            return
+        done = time.by(message.latest)
+        if self._may_be_removed(message, done) or time.restores_in(message.begin, inf):
+            return
+        expired = message.latest + (delay.expiry_s or inf)
+        self._evidence.reached["delay: a retained message expires unpublished"] += any(
+            one.at < message.earliest and expired < time.next_up(one.at) for one in time.downs
+        )
+        for older in self._messages:
+            if older.fact.delay.topic == delay.topic and older.latest < message.earliest:
+                for one in self._arrivals_of(older):
+                    if one.packet.retain and not one.packet.dup and one.link.opened > done:
+                        yield "stale-retained", f"leaves {older} retained", one.at
 
     def _deadline(self, message, arrival):
         """Return when a message has to arrive at the latest."""
@@ -232,13 +267,24 @@ class _Key:
         return until
 
     def _first_chance(self, message):
-        """Return the earliest time at which the broker may publish a message to no subscriber."""
+        """Return the earliest time at which the broker may publish a message to no subscriber.
+
+        After a start, that is the end of the wait for subscribers, or a newer message of the topic.
+        """
         time, earliest = self._time, message.earliest
         downs = [one for one in time.downs if message.end < one.at < earliest - STOPPING_S]
         if not downs or message.fact.delay.retain or time.has_fault(downs[-1].at, earliest):
             return earliest
         up = time.next_up(downs[-1].at)
-        return max(earliest, min(up + _recovery_s(time) - TRANSIT_S, time.next_down(up)))
+        topic = message.fact.delay.topic
+        newer = [one.begin for one in self._plain if one.topic == topic and one.end > earliest]
+        newer += (
+            one.earliest
+            for one in self._messages
+            if one.fact.delay.topic == topic and one.latest > earliest
+            and (one.fact.delay.retain or one.end > downs[-1].at)
+        )  # fmt: skip
+        return max(earliest, min(up + _recovery_s(time) - TRANSIT_S, time.next_down(up), *newer))
 
     def _of_cancel(self, cancel):
         """A cancel that returns True has won wholly. One that returns False had nothing to win."""

@@ -6,16 +6,13 @@
 from collections import defaultdict
 from itertools import permutations
 from math import inf
-from typing import NamedTuple
 
 from tests.simulation.facts import Requested, Status
-from tests.simulation.oracle import manual
+from tests.simulation.oracle import manual, waiting
 from tests.simulation.oracle.command_calls import (
     AUDITOR,
-    LOCKS,
     REPLY_WAIT_S,
     Call,
-    arrivals_by_id,
     lives,
     replies_by_id,
     topic_of,
@@ -25,8 +22,9 @@ from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.stalls import STALL_S
 from tests.simulation.oracle.timeline import GRACE_S
 
+LIMITS = ("max_command_bytes", "max_open_command_bytes")
 COMMAND_BYTES_MAX = 1200
-"""No command of a world counts for more against ``max_command_bytes``."""
+"""No command of a world counts for more against a limit."""
 TIMER_S = 0.1
 """Without trouble, the broker notices a due time or an expiry within this time."""
 FOLLOWING = {
@@ -46,22 +44,8 @@ STATES = (
     *(f"send: reply with MQTT {version}" for version in (4, 5)),
     *(f"send: {what}" for what in ("conflict", "full", "too late", "reply of another client")),
     "send: delivered after unknown",
-    "send: plain message follows a queued command",
+    "send: a plain message follows a waiting one",
 )
-
-
-class _Published(NamedTuple):
-    """A command or a plain message, which takes its place in its topic between two times.
-
-    called: when the program has called, if the order of its calls is all that counts.
-    """
-
-    name: str
-    topic: str
-    begin: float
-    end: float
-    called: float | None
-    arrivals: list
 
 
 def findings(evidence, _outcomes):
@@ -75,8 +59,8 @@ def of_calls(evidence, calls):
     """Check all calls of some ids."""
     if not calls:
         return
-    arrivals, replies = arrivals_by_id(evidence), replies_by_id(evidence)
-    plain, by_id = list(_plain_messages(evidence, arrivals)), defaultdict(list)
+    arrivals, replies = waiting.arrivals_by_name(evidence), replies_by_id(evidence)
+    plain, by_id = list(waiting.plain_messages(evidence, arrivals)), defaultdict(list)
     for call in calls:
         if call.fact.verb != "publish":
             by_id[call.fact.id].append(call)
@@ -85,60 +69,16 @@ def of_calls(evidence, calls):
         for life in lives(evidence.time, of_id, arrivals[name]):
             for rule, text, at in _Rules(evidence, life, replies[name], plain).problems():
                 yield Finding(rule, f"{life} {text}", at)
-            commands += [_as_published(evidence.time, life)] if life.stored < inf else []
-    yield from _in_order(evidence, commands, plain)
+            commands += [_placed(evidence.time, life)] if life.stored < inf else []
+    yield from waiting.findings(evidence, commands, plain, "send")
 
 
-# ------------------------------------------------------------------------------------------- order
-
-
-def _plain_messages(evidence, arrivals):
-    for one in evidence.messages.values():
-        if one.topic.startswith(topic_of("")):
-            yield _Published(str(one), one.topic, one.sent, one.routed, None, one.arrivals)
-    for one in evidence.of(Requested):
-        if one.verb == "publish":
-            end = Call.of(evidence.time, one).end
-            name, topic = f"message {one.id}", one.command.topic
-            yield _Published(name, topic, one.since, end, one.since, arrivals[one.id])
-
-
-def _as_published(time, life):
+def _placed(time, life):
     is_delayed = life.command.delay_s > 0
     end = max(life.stored, time.by(life.due[1], TIMER_S)) if is_delayed else life.stored
     is_plain_call = not is_delayed and all(one.fact.result == "stored" for one in life.firsts)
     called = max(one.begin for one in life.firsts) if is_plain_call else None
-    return _Published(str(life), life.command.topic, life.begin, end, called, life.arrivals)
-
-
-def _in_order(evidence, commands, plain):
-    """Nothing overtakes a queued command of its topic."""
-    for command in commands:
-        for later in (one for one in commands + plain if one.topic == command.topic):
-            is_called_later = None not in (command.called, later.called) and (
-                command.called < later.begin
-            )
-            if not (command.end < later.begin or is_called_later):
-                continue
-            for client in (*LOCKS, AUDITOR):
-                first, second = (_first_arrival(one, client) for one in (command, later))
-                if not (first and second) or evidence.time.restores_in(command.begin, first.at):
-                    continue
-                evidence.reached["send: plain message follows a queued command"] += (
-                    later in plain and client != AUDITOR and first.link.opened > later.end
-                )
-                if second.at < first.at:
-                    text = f"{first.link} got {command.name} after {later.name}"
-                    yield Finding("overtaken-command", text, first.at)
-
-
-def _first_arrival(published, client):
-    """With QoS 0, a message may overtake while the disk stalls."""
-    arrivals = (one for one in published.arrivals if one.link.client == client and one.packet.qos)
-    return next(arrivals, None)
-
-
-# ---------------------------------------------------------------------------------------- one life
+    return waiting.Placed(str(life), life.command.topic, 1, life.begin, end, life.arrivals, called)
 
 
 def _stage(status):
@@ -187,6 +127,9 @@ class _Rules:
                 yield "stalled", f"({call.fact.verb}) gets no answer in time", call.fact.at
             if call.fact.result == "too late":
                 yield from self._of_late_cancel(call, reports)
+            is_timeout = call.fact.result == "timeout"
+            if is_timeout and (problem := self._wrong_reply(call, Status("", "", None))):
+                yield "false-status", f"has a timeout, and {problem}", call.end
         for call, status in reports:
             if problem := self._untrue(call, status) or self._wrong_reply(call, status):
                 text = f"is {status.state} ({status.reason}), but {problem}"
@@ -223,7 +166,7 @@ class _Rules:
                 count = len({one.id for one in sends if one.since < call.end})
                 if life.stored < call.begin:
                     return "is refused at the limit, although it is a repeat"
-                if count * COMMAND_BYTES_MAX < time.lowest("max_command_bytes"):
+                if count * COMMAND_BYTES_MAX < min(map(time.lowest, LIMITS)):
                     return "is refused, although there is room"
         return ""
 

@@ -1,6 +1,6 @@
 """The program's calls of ``publish(delay=)`` and ``cancel``, each recorded as a ``Timed``."""
 
-from storage.api.errors import StoreUnavailable
+from storage.api.errors import StoreFull, StoreUnavailable
 from tests.simulation.clients import SECRET
 from tests.simulation.facts import Delay, Timed
 from tests.simulation.oracle.delayed import OF_VALVE
@@ -32,7 +32,7 @@ def call(world, process, broker, key, delay=None, *, wait=True):
                 message, options = _arguments(delay, key)
                 await broker.publish(*message, **options, wait=wait)
                 note("stored" if wait else "accepted")
-        except ValueError:
+        except StoreFull:
             note("full")
         except StoreUnavailable:
             note("unavailable")

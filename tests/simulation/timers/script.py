@@ -51,6 +51,13 @@ class AddedScript:
     def near(self, seconds):
         return round(seconds + self.chance.choice([-1, 1]) * self.script.within_a_commit() / 2, 5)
 
+    def publish_plain(self, device, topic, after_s):
+        """A client or the program publishes without a delay."""
+        if self.maybe(0.5):
+            self.add(self.sender, "publish", after_s, topic=topic)
+        else:
+            self.step(after_s, "publish", {"device": device, "topic": topic})
+
     def order_handlers(self, words):
         """Publish a message with these words. Its call may fail or be killed."""
         chance = self.chance
@@ -78,6 +85,8 @@ class DelayScript(AddedScript):
             self.change_in_fault: 2,
             self.kill_at_due_time: 3,
             self.miss_the_lamp: 2,
+            self.follow_the_overdue: 3,
+            self.expire_a_value: 1 * (not has("retained")),
             self.restore: 3 * has("restore"),
             self.ask_handlers: 12 * bool(self.plan.handlers),
         }
@@ -150,6 +159,37 @@ class DelayScript(AddedScript):
         self._delay("", topic=OF_LAMP, delay_s=1, qos=self.chance.choice([0, 1, 1]))
         self.add("operator", self.chance.choice(["kill", "stop"]), 0.3, down_s=1.5)
         self.script.wait(self.chance.choice([2, 9]))
+
+    def follow_the_overdue(self):
+        """A newer message comes around a start, before or after its subscriber has reconnected."""
+        chance = self.chance
+        client, topic = chance.choice([(LAMP, OF_LAMP), (LAMP, OF_LAMP), (VALVE, OF_VALVE)])
+        for _ in range(chance.choice([1, 3])):
+            self._delay("", topic=topic, delay_s=chance.choice([0.6, 1]))
+        self.add(client, "stay", 0.1, every_s=60)
+        if self.maybe(0.2, "disk_faults"):
+            self.add("operator", "disk", 0.2, state=chance.choice(["STALLED", "FULL"]), seconds=1.7)
+        else:
+            self.add("operator", chance.choice(["kill", "stop"]), 0.2, down_s=1.5)
+        self.script.wait(2.5 if self.plan.kind == "cluster" else 1.75)
+        is_early = self.maybe(0.6)
+        if is_early:
+            self.add(client, "stay", 0, every_s=0.4)
+        if self.maybe(0.25):
+            self._delay("", topic=topic, delay_s=0)
+        else:
+            self.publish_plain(client, topic, chance.choice([self.script.within_a_commit(), 0.03]))
+        if self.maybe(0.2):
+            self.add("operator", "kill", 0, commits=chance.choice([1, 2]))
+        self.add(client, "stay", 0.1, every_s=0.4)
+
+    def expire_a_value(self):
+        """A retained message expires while the broker is down, and then the lamp subscribes."""
+        value = {"topic": OF_LAMP, "retain": True, "qos": 1}
+        self._delay("", delay_s=0, expiry_s=0, **value)
+        self._delay("", delay_s=0.5, expiry_s=1, **value)
+        self.add("operator", self.chance.choice(["kill", "stop"]), 0.2, down_s=2)
+        self.add(LAMP, "connect", 5)
 
     def restore(self):
         key = self._new_key()
