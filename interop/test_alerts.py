@@ -95,6 +95,7 @@ FAULTS = [
     Fault("BacklogNearLimit", {"session_limit_ratio": gauge(0.9)}, 1),
     Fault("SinkDown", {"sink_up": RECONNECTS}, 5),
     Fault("BridgeDown", {"bridge_up": RECONNECTS}, 5),
+    Fault("MessagesWithheld", problem("withheld"), 5),
     Fault("FilterMatchesNothing", problem("filter_unmatched"), 5),
     Fault("ClientsDoNotWork", problem("locked_out", RECENT_MS), 20, short=4),
     Fault("ClientsDoNotWork", problem("hangs_up", RECENT_MS), 20, short=4),

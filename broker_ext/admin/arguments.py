@@ -110,6 +110,7 @@ def _described(kind: msgspec.inspect.Type) -> str:
             return ", or ".join(map(_described, types))
         case msgspec.inspect.TupleType(item_types):
             return f"a list of {' and '.join(map(_described, item_types))}"
-        case msgspec.inspect.CollectionType(item_type):
-            return f"a list, with each item {_described(item_type)}"
+        case msgspec.inspect.CollectionType(item_type, max_length=longest):
+            limit = f" of up to {longest:,} items" if longest else ""
+            return f"a list{limit}, with each item {_described(item_type)}"
     return _KINDS.get(type(kind), "as /openapi.json describes it")

@@ -422,7 +422,8 @@ class Settle(Operation[State]):
     due_ms: when to try again, if the failure allows that; not before ``now_ms``.
     said: the receiver's answer. The message keeps it with its body, unless that is too large.
     erase: if the message becomes a dead letter, keep neither its body nor the answer.
-    is_counted: if False, a failure that allows a retry is recorded, but uses up no attempt.
+    is_counted: if False, a failure that allows a retry is recorded, but uses up no attempt. A
+        rejection is then not among the failed attempts: the worker has not sent the message.
     Outcome: the State of the message now, or ClaimNotHeld. Raises ValueError for a failure that
     workers do not report.
     """
@@ -697,6 +698,13 @@ class OutboxReads(Protocol):
 
     async def show(self, message_id: int) -> Message | None:
         """Return a message, or None if it does not exist. Raises MessageDamaged."""
+        ...
+
+    async def show_many(self, ids: Sequence[int]) -> list[Message | None]:
+        """Return messages in one read, with None for each that is missing or damaged.
+
+        The list ends early, with the message at which the payloads reach CLAIM_BYTES_MAX.
+        """
         ...
 
     async def audit(self, after: int = 0, limit: int = 100) -> list[AuditRecord]:

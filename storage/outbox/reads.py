@@ -1,14 +1,22 @@
 """Implements ``Store.outbox``: read-only queries for queue counts, dead letters and audit
 records."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final, Protocol
 
 from storage.api.entry import Entry
 from storage.api.errors import MessageDamaged
-from storage.api.outbox import FOREVER_MS, AuditRecord, Backlog, Message, State, WaitingCounts
+from storage.api.outbox import (
+    CLAIM_BYTES_MAX,
+    FOREVER_MS,
+    AuditRecord,
+    Backlog,
+    Message,
+    State,
+    WaitingCounts,
+)
 from storage.outbox.rows import COUNTS_PREFIX, NAME_PREFIX, MessageRow, decode_audit
 from storage.outbox.tables import body_of, read_queue, row_of, said_of
 from storage.rows.kv import U64, ReadTxn, Space
@@ -109,6 +117,22 @@ def show(txn: ReadTxn, message_id: int) -> Message | None:
     if row is None:
         return None
     return row.message(read_queue(txn, row.queue).name, body_of(txn, row), said_of(txn, row))
+
+
+def show_many(txn: ReadTxn, ids: Iterable[int]) -> list[Message | None]:
+    """Return the first of these messages, up to a size. A missing or damaged message is None."""
+    found: list[Message | None] = []
+    size = 0
+    for message_id in ids:
+        try:
+            message = show(txn, message_id)
+        except MessageDamaged:
+            message = None
+        found.append(message)
+        size += len(message.message.payload) if message and message.message else 0
+        if size >= CLAIM_BYTES_MAX:
+            break
+    return found
 
 
 def audit(txn: ReadTxn, after: int, limit: int) -> list[AuditRecord]:
@@ -235,6 +259,9 @@ class Reads:
 
     async def show(self, message_id: int) -> Message | None:
         return await self._read(lambda txn: show(txn, message_id))
+
+    async def show_many(self, ids: Sequence[int]) -> list[Message | None]:
+        return await self._read(lambda txn: show_many(txn, ids))
 
     async def audit(self, after: int = 0, limit: int = 100) -> list[AuditRecord]:
         return await self._read(lambda txn: audit(txn, after, limit))

@@ -45,6 +45,8 @@ ARGUMENTS = {
     "outbox_show": {"message_id": 1, "payload": True},
     "outbox_reissue": {"message_id": 1, "actor": "me"},
     "outbox_drop": {"message_id": 2, "actor": "me"},
+    "outbox_reissue_many": {"message_ids": [3], "actor": "me"},
+    "outbox_drop_many": {"message_ids": [4], "actor": "me"},
     "outbox_discard": {"sink": "gone"},
     "outbox_purge": {"done_kept_ms": 0, "dead_kept_ms": 0},
 }

@@ -108,6 +108,7 @@ COMMANDS = [
     Use("outbox drop --all-topics", {"ID": "2", "--since": "2000-01-01", **LIVE}, LETTERS),
     Use("outbox reissue", {"ID": "1", **LIVE}, {"letter 1"}),
     Use("outbox reissue", {"--all": "erp", **LIVE}, LETTERS),
+    *(Use(f"outbox {name}", {"--withheld": "erp", **LIVE}, set()) for name in ("reissue", "drop")),
     Use(
         "outbox purge",
         {"--queue": "erp", "--dead": "1s", **LIVE},
@@ -180,6 +181,15 @@ ROUTES = [
     *(
         Use(name, {"message_id": 1, "actor": "me"}, {"letter 1"}, {("actor", EMPTY): {"letter 1"}})
         for name in ("outbox_drop", "outbox_reissue")
+    ),
+    *(
+        Use(
+            name,
+            {"message_ids": [1], "actor": "me"},
+            {"letter 1"},
+            {("actor", EMPTY): {"letter 1"}},
+        )
+        for name in ("outbox_drop_many", "outbox_reissue_many")
     ),
     Use(
         "outbox_purge",

@@ -91,6 +91,21 @@ async def test_previous_leaves_out_what_is_deleted_while_it_counts(
         assert [m.payload for m in await take(messages, 1)] == [b"new"]
 
 
+async def test_previous_counts_deleted_messages_that_the_cache_still_delivers(broker) -> None:
+    await broker.offline_session(b"device", b"kept/a")
+    await publish(broker, b"kept/a", b"uncached", b"uncached")
+    await broker.restart()
+    await publish(broker, b"kept/a", b"first")
+    async with broker.core.history.subscribe(["kept/b"]):  # has the next message stored
+        await publish(broker, b"kept/b", b"deleted")
+    await publish(broker, b"kept/a", b"newest")
+    broker.clock.advance(ms=60_000)
+    await run_retention(broker.core)
+    assert b"deleted" not in await broker.history()
+    async with broker.core.history.subscribe(["kept/#"], previous=2) as messages:
+        assert [one.payload for one in await take(messages, 2)] == [b"deleted", b"newest"]
+
+
 @pytest.mark.parametrize("previous", [0, 3])
 async def test_previous_cannot_be_combined_with_resume(
     history_broker: Broker, previous: int

@@ -15,6 +15,7 @@ from storage.api import Advance, Op
 from storage.api.errors import ClaimNotHeld, Fenced, ReissueRefused
 from storage.api.outbox import (
     ATTEMPTS_MAX,
+    CLAIM_BYTES_MAX,
     SAID_BYTES_MAX,
     SESSIONS,
     SETTLED_BY,
@@ -447,6 +448,22 @@ async def test_dead_letters_are_listed_in_pages_in_order_of_failure(outbox: Outb
     assert [(one.ended_ms, one.id) for one in told] == sorted((o.ended_ms, o.id) for o in told)
     assert all(one.message is not None for one in told)
     assert await reads.dead_letters(b"hoo") == await reads.dead_letters(b"never") == []
+
+
+async def test_many_messages_are_read_at_once_up_to_a_size(outbox: Outbox) -> None:
+    for size in (1, CLAIM_BYTES_MAX, 1):
+        await outbox.dead(body=message(payload=bytes(size)))
+    found = await outbox.db.store.outbox.show_many([3, 9, 1, 2, 3])
+    assert found == [await outbox.show(3), None, await outbox.show(1), await outbox.show(2)]
+
+
+async def test_an_uncounted_rejection_makes_a_dead_letter_without_an_attempt(outbox) -> None:
+    await outbox.some(1)
+    (leased,) = (await outbox.claim()).messages
+    op = Settle(leased.credential, outbox.now_ms, Failure.REJECTED, said=b"no", is_counted=False)
+    assert await outbox.db.do(op) is State.DEAD
+    letter = await outbox.show(leased.id)
+    assert (letter.attempts, letter.failed_attempts, letter.said) == (0, (), b"no")
 
 
 async def test_a_reissue_is_a_fresh_message_and_is_recorded(outbox: Outbox) -> None:

@@ -4,13 +4,14 @@ The model follows only the contract, and favours clarity over speed: every query
 messages. It shares value types with the engine, but neither its tables nor its state transitions.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from storage.api.entry import Entry
 from storage.api.errors import ClaimNotHeld, ReissueRefused
 from storage.api.outbox import (
+    CLAIM_BYTES_MAX,
     FAILED_ATTEMPTS_KEPT,
     FOREVER_MS,
     SAID_BYTES_MAX,
@@ -256,7 +257,11 @@ class OutboxModel:
             self._end(message, State.EXPIRED, op.now_ms, failure=op.failure)
             return State.EXPIRED
         due_ms = max(op.now_ms, op.due_ms)
-        if op.is_counted or op.failure in {Failure.REJECTED, Failure.UNREADABLE}:
+        if op.failure is Failure.REJECTED and not op.is_counted:
+            said = op.said[:SAID_BYTES_MAX] or message.said
+            self._end(message, State.DEAD, op.now_ms, failure=op.failure, said=said)
+            return State.DEAD
+        if op.is_counted or op.failure is Failure.UNREADABLE:
             return self._fail(message, op.now_ms, due_ms, op.failure, op.said)
         changes = _failed(message, op.now_ms, op.failure) | {"attempts": message.attempts}
         changes["said"] = op.said[:SAID_BYTES_MAX] or message.said
@@ -470,6 +475,12 @@ class OutboxModel:
         """See storage.outbox.OutboxReads."""
         kept = self._of().messages.get(message_id)
         return None if kept is None else kept.message
+
+    def show_many(self, ids: Sequence[int]) -> list[Message | None]:
+        """See storage.outbox.OutboxReads."""
+        found = [self.show(one) for one in ids]
+        sizes = [len(one.message.payload) if one and one.message else 0 for one in found]
+        return [one for place, one in enumerate(found) if sum(sizes[:place]) < CLAIM_BYTES_MAX]
 
     def audit(self, after: int, limit: int) -> list[AuditRecord]:
         """See storage.outbox.OutboxReads."""

@@ -1,0 +1,193 @@
+"""What an operator sees of withheld messages, and the cures. ``history/test_accounts.py`` has the
+rule's property test."""
+
+import asyncio
+import shlex
+from contextlib import asynccontextmanager
+
+import pytest
+
+from broker_ext.admin.outbox import outbox_drop, outbox_reissue, outbox_reissue_many
+from broker_ext.admin.problems import problems
+from broker_ext.history.renames import PROFILES_MAX
+from broker_ext.sinks.renaming import IDENTITIES
+from broker_ext.sinks.withholding import is_withheld
+from broker_ext.system.commands import COMMAND
+from storage.api import DropState
+from tests.broker_ext.admin.control_socket import command, controlled
+from tests.broker_ext.sinks import steps
+from tests.broker_ext.sinks.receiver import Answer, answering
+from tests.broker_ext.sinks.webhooks import bodies, hook
+from tests.support.mqtt import running
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.promise("P24")
+WEATHER = {"filters": ("weather/#",)}
+
+
+@asynccontextmanager
+async def queued(*payloads):
+    """Yield a broker whose webhook has a backlog of alerts, its vendor, and another vendor."""
+    async with answering() as old, answering() as new:
+        old.default = Answer(401)
+        async with running(sinks=hook(old)) as broker:
+            await steps.publish(broker, *payloads)
+            await old.count(1)
+            yield broker, old, new
+
+
+async def settled(broker, dead):
+    """Wait for this many dead letters, and return the texts of the problem."""
+
+    async def has_them():
+        await steps.advance(broker, ms=1000)
+        return (await steps.backlog(broker)).dead == dead
+
+    await until(has_them)
+    await steps.advance(broker, ms=1000)
+    await broker.core.sinks.report_withheld()
+    rows = (await problems(broker.core))["problems"]
+    return [one["text"] for one in rows if one["kind"] == "withheld"]
+
+
+async def follow(folder, text, verb):
+    (line,) = (one for one in COMMAND.findall(text) if f" {verb} " in one)
+    done = await command(folder, *shlex.split(line)[1:])
+    assert done.exit_code == 0, done.output
+    return done.output
+
+
+@pytest.mark.unix_socket
+@pytest.mark.parametrize("cure", ["reissue", pytest.param("drop", marks=pytest.mark.thorough)])
+async def test_each_printed_cure_touches_only_the_withheld_messages(cure, tmp_path):
+    large = bytes(1 << 20)  # is stored without its reason
+    async with queued(b"1", large, b"3") as (broker, _, new):
+        await broker.restart(sinks=hook(new, workers=1, **WEATHER))
+        new.answers.append(Answer(422))
+        await steps.publish(broker, b"bad", b"sunny", topic=b"weather/1")
+        await steps.done(broker, 1)
+        await settled(broker, 4)
+        await broker.restart()
+        (text,) = await settled(broker, 4)
+        assert text.startswith("3 message(s) are withheld")
+        assert f"account at http://127.0.0.1:{new.port} may have them" in text
+        async with controlled(broker, tmp_path):
+            assert "warning withheld" in (await command(tmp_path, "health")).output
+            assert (await follow(tmp_path, text, "dead-letters")).count("alerts/a") == 3
+            output = await follow(tmp_path, text, cure)
+            assert await settled(broker, 1) == []
+            assert "withheld" not in (await command(tmp_path, "health")).output
+        sent = [b"1", large, b"3"] if cure == "reissue" else []
+        await steps.done(broker, 1 + len(sent))
+        assert bodies(new) == [b"bad", b"sunny", *sent]
+        assert (f"present account at http://127.0.0.1:{new.port}" in output) == bool(sent)
+        assert [one.message.payload for one in await steps.dead_letters(broker)] == [b"bad"]
+
+
+@pytest.mark.thorough
+@pytest.mark.unix_socket
+@pytest.mark.parametrize("cure", ["reissue", "drop"])
+@pytest.mark.parametrize("limit", [{"max_dead_letters": 10}, {"max_dead_bytes": 10_500}])
+async def test_a_sink_pauses_before_a_limit_and_resumes_after_a_cure(limit, cure, tmp_path):
+    async with queued(*[bytes(1000)] * 12) as (broker, _, new):
+        await broker.restart(sinks=hook(new, **WEATHER), **limit)
+        await settled(broker, 9)
+        await steps.run_for(broker, 300, step_s=60)
+        (text,) = await settled(broker, 9)
+        assert "The sink is paused" in text
+        async with controlled(broker, tmp_path):
+            await follow(tmp_path, text, cure)
+            (text,) = await settled(broker, 3)
+            assert "paused" not in text
+            await follow(tmp_path, text, cure)
+        assert await settled(broker, 0) == []
+        await steps.done(broker, 12 if cure == "reissue" else 0)
+        assert steps.sink(broker).trouble == ""
+        assert broker.core.metrics.dead_letters_deleted == 0
+
+
+@pytest.mark.thorough
+async def test_rejected_messages_do_not_displace_withheld_messages():
+    async with queued(b"order") as (broker, _, new):
+        new.default = Answer(422)
+        await broker.restart(sinks=hook(new, **WEATHER), max_dead_letters=40)
+        await settled(broker, 1)
+        await steps.publish(broker, *[b"bad"] * 38, topic=b"weather/1")
+        await settled(broker, 39)
+        await steps.publish(broker, *[b"bad"] * 5, topic=b"weather/1")
+        await steps.run_for(broker, 300, step_s=60)
+        oldest, *others = await steps.dead_letters(broker)
+        assert (is_withheld(oldest), len(others)) == (True, 38)
+        await outbox_drop(broker.core, message_id=oldest.id, actor="ann")
+        await steps.advance(broker, ms=1000)
+        await broker.core.sinks.report_withheld()
+        await steps.after_pauses(broker, lambda: len(new.requests) == 43)
+
+
+@pytest.mark.thorough
+async def test_without_room_for_any_dead_letter_the_problem_names_the_limit():
+    async with queued(b"order") as (broker, _, new):
+        await broker.restart(sinks=hook(new, **WEATHER), max_dead_letters=1)
+        await until(lambda: steps.sink(broker).trouble)
+        await steps.drained(broker)
+        (text,) = await settled(broker, 0)
+        assert "raise max_dead_letters" in text
+        assert new.requests == []
+
+
+@pytest.mark.thorough
+async def test_a_sink_whose_account_never_changed_needs_no_profile_of_its_former_filter():
+    async with queued(b"order") as (broker, old, _):
+        await broker.core.committer.apply(DropState(IDENTITIES.prefix))
+        await broker.restart(sinks=hook(old, **WEATHER))
+        old.default = Answer()
+        await steps.after_pauses(broker, lambda: steps.sink(broker).metrics.done)
+        assert await settled(broker, 0) == []
+
+
+@pytest.mark.thorough
+async def test_a_change_of_the_account_is_remembered_for_longer_than_its_profile():
+    async with queued(b"order") as (broker, _, new):
+        for number in range(PROFILES_MAX + 2):
+            await broker.restart(
+                sinks=hook(new, filters=(f"weather/{number}",)), max_dead_letters=1
+            )
+        await broker.restart(sinks=hook(new, **WEATHER))
+        assert len(await settled(broker, 1)) == 1
+        assert new.requests == []
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("change", ["crash", "reload"])
+async def test_a_reissue_in_flight_is_not_repeated_to_the_next_account(change, tmp_path):
+    (token := tmp_path / "token").write_text("second")
+    async with queued(b"order") as (broker, _, new):
+        sinks = hook(new, header_files={"Authorization": str(token)}, **WEATHER)
+        await broker.restart(sinks=sinks)
+        await settled(broker, 1)
+        new.default = Answer(500, stall=asyncio.Event())
+        await outbox_reissue(broker.core, message_id=1, actor="ann")
+        await new.count(1)
+        broker.clock.advance(ms=1000)
+        token.write_text("third")
+        if change == "crash":
+            await broker.crash()
+            await broker.start()
+        else:
+            broker.core.sinks.reload()
+        new.default.stall.set()
+        await settled(broker, 1)
+        assert [one.headers["authorization"] for one in new.requests] == ["second"]
+
+
+@pytest.mark.thorough
+async def test_many_dead_letters_are_reissued_in_the_given_order_despite_refusals():
+    async with queued(b"1", bytes(4 << 20), b"3") as (broker, _, new):
+        await broker.restart(sinks=hook(new, workers=1, **WEATHER))
+        await settled(broker, 3)
+        result = await outbox_reissue_many(broker.core, message_ids=(3, 99, 2, 3, 1), actor="ann")
+        assert [one["message_id"] for one in result["reissued"]] == [3, 2, 1]
+        refused = [(one["message_id"], one["code"]) for one in result["refused"]]
+        assert refused == [(99, 404), (3, 409)]
+        await steps.done(broker, 3)
+        assert [one[:1] for one in bodies(new)] == [b"3", b"\0", b"1"]
