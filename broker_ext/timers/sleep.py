@@ -10,7 +10,7 @@ SLEEP_S_MAX: Final = 5.0
 """The event loop's clock stands still while the machine is suspended, but broker time does not."""
 
 
-class Alarm:
+class TimedSleep:
     """The sleep of one task."""
 
     def __init__(self, clock: Clock) -> None:
@@ -21,7 +21,7 @@ class Alarm:
         """End the current sleep, or else the next one."""
         self._woken.set()
 
-    async def sleep(self, until_ms: int | None, longest_s: float = SLEEP_S_MAX) -> None:
+    async def until(self, until_ms: int | None, longest_s: float = SLEEP_S_MAX) -> None:
         """Sleep until a time, but at most for ``longest_s``. With None, only ``wake`` ends it."""
         sleep_s = None
         if until_ms is not None:
