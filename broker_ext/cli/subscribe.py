@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -21,6 +21,11 @@ if TYPE_CHECKING:
     from broker_ext.admin.responses import LiveMessage
 
 app = typer.Typer()
+
+EVENTS_NOTE: Final = (
+    "most events are published only while a client, handler or sink subscribes to them, and this "
+    "command is no subscriber. They also need the option `events` or `receipts`"
+)
 
 
 @app.command()
@@ -51,6 +56,8 @@ def _messages(data: Path, filters: list[str]) -> Iterator[LiveMessage]:
         for number, batch in enumerate(batches):
             if number == 0:
                 typer.echo(f"watching {' '.join(map(readable, filters))}", err=True)
+                if any(one.startswith("$events/") for one in filters):
+                    typer.echo(EVENTS_NOTE, err=True)
             if skipped := batch["skipped"]:
                 messages = f"{skipped:,} message{'' if skipped == 1 else 's'}"
                 typer.echo(f"amqtt-durable: cannot keep up, and has skipped {messages}", err=True)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 app = typer.Typer()
 
 DELAYED: Final = ("topic", "number", "due", "in", "key")
-SILENT: Final = ("source", "reported silent", "ago", "period")
+SILENT: Final = ("source", "silent for at least", "reported silent", "period")
 
 
 @app.command()
@@ -85,8 +85,8 @@ def silent(
 ) -> None:
     """List the sources that have fallen silent.
 
-    The option `silence` names the topics to watch. The most recent silence comes first. A source
-    had sent nothing for at least its period when the broker reported it.
+    The option `silence` names the topics to watch. The most recent silence comes first.
+    After a restart, a source may have been silent for longer than the broker knows.
     """
     if not as_json:
         figures: Statistics = call(data, "figures")
@@ -99,7 +99,8 @@ def silent(
 
 def _silent(row: SilentRow) -> tuple[str, ...]:
     at_ms = row["silent_ms"]
-    return readable(row["source"]), date_text(at_ms), ago(at_ms), duration_text(row["period_s"])
+    quiet = ago(at_ms - round(row["quiet_s"] * 1000))
+    return readable(row["source"]), quiet, date_text(at_ms), duration_text(row["period_s"])
 
 
 def _sources_text(figures: Statistics) -> str:

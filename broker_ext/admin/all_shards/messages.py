@@ -33,7 +33,8 @@ async def message_show(shards: ShardSet, given: Result) -> Any:
     """Get a message from the history of the shard that the request names."""
     if (shard := given.get("shard")) is None:
         raise OperationRefused(400, _NAME_THE_SHARD)
-    return await shards.ask(shard, "message_show", {"offset": given["offset"]})
+    arguments = {key: value for key, value in given.items() if key != "shard"}
+    return await shards.ask(shard, "message_show", arguments)
 
 
 async def trace(shards: ShardSet, given: Result) -> Result:

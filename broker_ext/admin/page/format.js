@@ -17,11 +17,13 @@ export function rate(number) {
   return number < 10 ? String(Math.round(number * 10) / 10) : count(Math.round(number));
 }
 
-/** Format milliseconds in the largest unit that fits. */
-export function duration(ms) {
+/** Format milliseconds in the largest unit that fits. A few hours or days have a decimal.
+    round: Math.floor for a lower bound. */
+export function duration(ms, round = Math.round) {
   const seconds = Math.max(ms, 0) / 1000;
   for (const [unit, length] of [["d", 86400], ["h", 3600], ["min", 60]]) {
-    if (seconds >= 1.9 * length) return `${Math.round(seconds / length)} ${unit}`;
+    const steps = length > 60 && seconds < 10 * length ? 10 : 1;
+    if (seconds >= 1.9 * length) return `${round(seconds * steps / length) / steps} ${unit}`;
   }
   return `${Math.floor(seconds)} s`;
 }

@@ -1,100 +1,88 @@
 // Live messages, by topic filter.
 
-import { useEffect, useState } from "./vendor/hooks.js";
-import { NO_ANSWER, pause, RETRY_MS, stream } from "./api.js";
+import { useLayoutEffect, useMemo, useRef, useState } from "./vendor/hooks.js";
 import { count, plural, size, time } from "./format.js";
 import { html, Name, Sentence } from "./markup.js";
 import { bytesOf, LoadedPayload, readable } from "./payload.js";
+import { ROWS } from "./watch.js";
 
-const ROWS = 100;
 const PREVIEW_BYTES = 120;
+const TIME_OF_DAY = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
 
-function rowOf(message) {
+function messageRow(message, isStill) {
   const bytes = message.encoding === "base64" ? bytesOf(message.payload) : new TextEncoder().encode(message.payload);
   const isCut = bytes.length > PREVIEW_BYTES;
   const { text, isBinary } = readable(bytes.subarray(0, PREVIEW_BYTES), isCut);
-  return { ...message, payload: undefined, bytes, isBinary, preview: isCut ? `${text} …` : text };
+  return html`
+    <tr>
+      <th scope="row"><${Name} text=${message.topic} /></th>
+      <td class="preview">${isBinary && html`<span class="soft">binary </span>`}<code>${isCut ? `${text} …` : text}</code></td>
+      <td data-label="from"><${Name} text=${message.origin || "the broker"} /></td>
+      <td class="short" title="${time(message.at_ms)}, QoS ${message.qos}, ${size(message.payload_bytes)}">${TIME_OF_DAY.format(message.at_ms)}${message.retain && ", retain"}</td>
+      <td class="actions"><${LoadedPayload} ...${message} bytes=${bytes} tabindex=${isStill ? 0 : -1} /></td>
+    </tr>`;
 }
 
-/** Keep the newest rows of a watch, which is { filter } or null. A row is a message, or a `gap` with a sentence.
-    Returns `rows`, `total` (the messages so far), `isOpen`, and the `failure`. */
-function useLive(watch) {
-  const [state, setState] = useState({});
-  useEffect(() => {
-    if (!watch) return;
-    const ending = new AbortController();
-    let [rows, total, lastKey] = [[], 0, 0];
-    const add = (added) => { rows = [...added.map((row) => ({ ...row, key: ++lastKey })).reverse(), ...rows].slice(0, ROWS); };
-    const show = (more) => ending.signal.aborted || setState({ watch, rows, total, ...more });
-    (async () => {
-      for (; !ending.signal.aborted; await pause(RETRY_MS)) {
-        let wasOpen = false;
-        try {
-          for await (const { skipped, messages } of stream("messages", { filters: [watch.filter] }, ending.signal)) {
-            wasOpen = true;
-            total += skipped + messages.length;
-            if (skipped > 0) add([{ gap: `The page cannot keep up, and has skipped ${plural(skipped, "message")}.` }]);
-            add(messages.slice(-ROWS).map(rowOf));
-            show({ isOpen: true });
-          }
-        } catch (error) {
-          if (wasOpen) add([{ gap: "The connection was lost, so messages may be missing here." }]);
-          show({ failure: error.isRefusal ? error.message : NO_ANSWER });
-          if (error.code < 500) return;
-        }
-      }
-    })();
-    return () => ending.abort();
-  }, [watch]);
-  return state.watch === watch ? state : { rows: [], total: 0 };
+/** isStill: Tab reaches a row only if the rows do not move. Otherwise the focus would never get past them. */
+const Row = ({ row, isStill }) => useMemo(
+  () => row.gap ? html`<tr><td colspan="5" class="warning">${row.gap}</td></tr>` : messageRow(row, isStill),
+  [row, isStill],
+);
+
+const Rows = ({ rows, isStill }) => useMemo(() => html`
+  <div class="live" tabindex="0" role="group" aria-label="The newest messages">
+    <table>
+      <thead><tr>${["Topic", "Payload", "From", "Time"].map((title) => html`<th scope="col">${title}</th>`)}<td></td></tr></thead>
+      <tbody>${rows.map((row) => html`<${Row} key=${row.key} row=${row} isStill=${isStill} />`)}</tbody>
+    </table>
+  </div>`, [rows, isStill]);
+
+function Progress({ filter, isRunning, isOpen, paused, total, skipped, outages, outageAt }) {
+  const verb = isOpen ? "Watching" : isRunning ? "Waiting to watch" : "Stopped watching";
+  const counted = paused
+    ? `Paused, with ${plural(total - paused.total, "newer message")}`
+    : `${plural(total, "message")}${isRunning ? " so far" : ""}${total > ROWS ? `, of which the newest ${count(ROWS)} are shown` : ""}`;
+  return html`
+    <p class="soft progress">
+      ${verb} <code>${filter}</code>. ${counted}.
+      ${skipped > 0 && html` <span class="warning">${plural(skipped, "message")} came too fast, and ${skipped === 1 ? "was" : "were"} skipped.</span>`}
+      ${outages > 0 && html` <span class="warning">The connection was lost ${outages > 1 ? `${count(outages)} times, last ` : ""}on ${time(outageAt)}, so messages may be missing.</span>`}
+    </p>`;
 }
 
-const Row = ({ row }) => row.gap ? html`<tr><td colspan="5" class="warning">${row.gap}</td></tr>` : html`
-  <tr>
-    <th scope="row"><${Name} text=${row.topic} /></th>
-    <td class="preview">${row.isBinary && html`<span class="soft">binary </span>`}<code>${row.preview}</code></td>
-    <td data-label="from"><${Name} text=${row.origin || "the broker"} /></td>
-    <td class="short" title="${time(row.at_ms)}, QoS ${row.qos}, ${size(row.payload_bytes)}">${new Date(row.at_ms).toLocaleTimeString("en-GB")}${row.retain && ", retain"}</td>
-    <td class="actions"><${LoadedPayload} ...${row} /></td>
-  </tr>`;
-
-export function Live() {
-  const [watch, setWatch] = useState(null);
-  const [paused, setPaused] = useState(null); // the state at the pause
-  const live = useLive(watch);
-  const { rows, total } = paused ?? live;
-  const start = (next) => {
-    setPaused(null);
-    setWatch(next);
-  };
+/** watch: See useWatch. */
+export function Live({ watch }) {
+  const [state, setState] = useState(watch.state);
+  const field = useRef();
+  useLayoutEffect(() => {
+    field.current.value = watch.state.filter ?? "";
+    watch.onChange = setState;
+    return () => { watch.onChange = () => {}; };
+  }, []);
+  const { filter, isRunning, isOpen, paused, outages, failure } = state;
+  const { rows } = paused ?? state;
   const submit = (event) => {
     event.preventDefault();
-    start({ filter: event.target.elements.live_filter.value.trim() || "#" });
+    watch.start(field.current.value.trim() || "#");
   };
   const stop = ({ currentTarget: button }) => {
     button.form.querySelector("button").focus(); // a disabled button would lose the keyboard's focus
-    start(null);
+    watch.stop();
   };
-  const progress = paused ? `Paused, with ${plural(live.total - total, "newer message")}` : `${plural(total, "message")} so far${total > ROWS ? `, of which the newest ${count(ROWS)} are shown` : ""}`;
   return html`
     <section aria-labelledby="live">
       <div class="head">
         <h2 id="live">Live messages</h2>
         <form class="ask" onSubmit=${submit}>
-          <input name="live_filter" placeholder="Topic filter, or # for all" aria-label="Topic filter of live messages" />
+          <input name="live_filter" placeholder="Topic filter, or # for all" aria-label="Topic filter of live messages" ref=${field} />
           <button>Watch</button>
-          <button type="button" class="pause" disabled=${!watch} onClick=${() => setPaused(paused ? null : live)}>${paused ? "Resume" : "Pause"}</button>
-          <button type="button" disabled=${!watch} onClick=${stop}>Stop</button>
+          <button type="button" class="pause" disabled=${!isRunning} onClick=${() => watch.togglePause()}>${paused ? "Resume" : "Pause"}</button>
+          <button type="button" disabled=${!isRunning} onClick=${stop}>Stop</button>
         </form>
       </div>
-      <p role="status" class="warning"><${Sentence} text=${live.failure ?? ""} /></p>
-      ${live.isOpen && html`<p class="soft progress">Watching <code>${watch.filter}</code>. ${progress}.</p>`}
-      ${(live.isOpen || rows.length > 0) && html`
-        <div class="live" tabindex="0" role="group" aria-label="The newest messages">
-          <table>
-            <thead><tr>${["Topic", "Payload", "From", "Time"].map((title) => html`<th scope="col">${title}</th>`)}<td></td></tr></thead>
-            <tbody>${rows.map((row) => html`<${Row} key=${row.key} row=${row} />`)}</tbody>
-          </table>
-        </div>`}
+      <p role="status" class="warning"><${Sentence} text=${failure ?? ""} /></p>
+      ${(isOpen || outages > 0 || rows.length > 0) && html`<${Progress} ...${state} />`}
+      ${isOpen && filter.startsWith("$events/") && html`<p class="soft progress">Most events are published only while a client, handler or sink subscribes to them. A watch is no subscriber.</p>`}
+      ${(isOpen || rows.length > 0) && html`<${Rows} rows=${rows} isStill=${Boolean(paused) || !isRunning} />`}
     </section>`;
 }

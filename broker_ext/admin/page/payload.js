@@ -31,7 +31,7 @@ function Content({ topic, qos, bytes: loaded, payload_bytes = 0 }) {
 
 const Head = () => html`<form method="dialog" class="head"><h2>Payload</h2><button class="plain" aria-label="Close">×</button></form>`;
 
-const Opener = ({ content }) => html`<button class="plain" onClick=${() => popUp("Payload", content(), "payload")}>Payload</button>`;
+const Opener = ({ content, tabindex }) => html`<button class="plain" tabindex=${tabindex} onClick=${() => popUp("Payload", content(), "payload")}>Payload</button>`;
 
 function Viewer({ operation, requests }) {
   const [place, setPlace] = useState(0);
@@ -62,7 +62,7 @@ function Viewer({ operation, requests }) {
 export const Payload = ({ operation, requests }) => html`<${Opener} content=${() => html`<${Viewer} operation=${operation} requests=${requests} />`} />`;
 
 /** For a message whose `bytes` the page has already. */
-export const LoadedPayload = (message) => html`<${Opener} content=${() => html`<${Head} /><${Content} ...${message} />`} />`;
+export const LoadedPayload = ({ tabindex, ...message }) => html`<${Opener} tabindex=${tabindex} content=${() => html`<${Head} /><${Content} ...${message} />`} />`;
 
 /** shard: The shard whose history has the offsets, if there are shards. */
 export const StoredPayload = ({ offsets, shard }) => html`<${Payload} operation="message_show" requests=${offsets.map((offset) => ({ offset, shard }))} />`;

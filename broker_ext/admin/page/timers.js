@@ -6,6 +6,7 @@ import { change } from "./api.js";
 import { count, duration, size, time } from "./format.js";
 import { html, Name } from "./markup.js";
 import { Listing, useList } from "./paging.js";
+import { Payload } from "./payload.js";
 import { Search } from "./search.js";
 import { useSorting } from "./table.js";
 
@@ -20,9 +21,12 @@ const deleting = (pending) => ({
   loss: pendingLoss(pending),
 });
 
-async function cancel({ key, number }) {
-  const { cancelled } = await change("delayed_cancel", key ? { key } : { number });
-  if (!cancelled) throw new Error("The message is no longer pending. It may have been published already.");
+export const PendingPayload = ({ number, due_ms }) => html`<${Payload} operation="message_show" requests=${[{ delayed: number, due_ms }]} />`;
+
+/** The key may have another message by now. */
+async function cancel({ number, due_ms }) {
+  const { cancelled } = await change("delayed_cancel", { number, due_ms });
+  if (!cancelled) throw new Error("The message is no longer pending. It may have been published or replaced.");
 }
 
 /** total: The `messages` and `bytes` that are pending, if they are known. */
@@ -53,20 +57,26 @@ export function Delayed({ total, now }) {
               <td data-label="key">${one.key ? html`<${Name} text=${one.key} />` : html`<span class="soft">none</span>`}</td>
               <td class="short" data-label="due" title=${time(one.due_ms)}>${one.due_ms > now ? `in ${duration(one.due_ms - now)}` : "overdue"}</td>
               <td class="number">${size(one.payload_bytes)}</td>
-              <td class="actions"><${Action} run=${() => cancel(one)} question=${deleting(one)}>Delete<//></td>
+              <td class="actions">
+                <${PendingPayload} ...${one} />
+                <${Action} run=${() => cancel(one)} question=${deleting(one)}>Delete<//>
+              </td>
             </tr>`)}</tbody>
         </table>
       <//>
     </section>`;
 }
 
+const heardBefore = ({ silent_ms, quiet_s }) => silent_ms - quiet_s * 1000;
+
 /** active, silent: The numbers of sources. */
 export function Silent({ active, silent, now }) {
   const [search, setSearch] = useState("");
   const sorting = useSorting([
     { title: "Source", by: (one) => one.source },
+    { title: "Silent for at least", by: (one) => -heardBefore(one), hint: "After a restart, the broker does not know the time of a source's last message." },
     { title: "Reported silent", by: (one) => one.silent_ms },
-    { title: "Period", by: (one) => one.period_s, hint: "The source had sent nothing for at least this long before the report." },
+    { title: "Period", by: (one) => one.period_s },
   ]);
   const list = useList("silent", { search }, PAGE, sorting);
   return html`
@@ -83,7 +93,8 @@ export function Silent({ active, silent, now }) {
           <tbody>${list.rows.map((one) => html`
             <tr key=${one.source}>
               <th scope="row"><${Name} text=${one.source} /></th>
-              <td data-label="reported">${duration(now - one.silent_ms)} ago <span class="soft">${time(one.silent_ms)}</span></td>
+              <td class="short" data-label="for at least">${duration(now - heardBefore(one), Math.floor)}</td>
+              <td class="soft" data-label="reported">${time(one.silent_ms)}</td>
               <td class="short" data-label="period">${duration(one.period_s * 1000)}</td>
             </tr>`)}</tbody>
         </table>

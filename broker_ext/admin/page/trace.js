@@ -7,6 +7,7 @@ import { Freshness, useCurrent } from "./paging.js";
 import { Payload, StoredPayload } from "./payload.js";
 import { ClientName } from "./problems.js";
 import { Missing } from "./shards.js";
+import { PendingPayload } from "./timers.js";
 
 const GONE = 410;
 const LOSSES = new Set(["lost", "dead letter"]);
@@ -40,7 +41,8 @@ const RetainedMessage = ({ topic, origin, qos, payload_bytes }) => html`
   <//>`;
 
 const DelayedMessages = ({ count: total, first }) => html`
-  ${first.map(({ topic, key, due_ms }) => html`<${Traced} topic=${topic} facts=${["delayed", `due ${time(due_ms)}`, key ? `key ${key}` : "no key"]} />`)}
+  ${first.map((one) => html`
+    <${Traced} topic=${one.topic} facts=${["delayed", `due ${time(one.due_ms)}`, one.key ? `key ${one.key}` : "no key"]}><${PendingPayload} ...${one} /><//>`)}
   ${total > first.length && html`<p class="soft">And ${count(total - first.length)} more <a href="#delayed">delayed messages</a>.</p>`}`;
 
 /** messages: With shards, the message that each shard has traced. */
@@ -81,22 +83,31 @@ async function traceFirst(ask, [reading, ...others], given) {
   }
 }
 
+const refusalOf = (error) => {
+  if (!(error.code < 500)) throw error;
+  return { refusal: error.message, needsTopic: error.needsTopic };
+};
+
+/** Trace a topic again, because its retained or delayed messages may have changed. A stored message stays the same. */
+async function withTopicRenewed(ask, found, given) {
+  const renewed = await traceFirst(ask, [found.reading], given).catch(refusalOf);
+  if (found.trail.message.offset === 0) return renewed;
+  return { ...found, trail: { ...found.trail, retained: renewed.trail?.retained, delayed: renewed.trail?.delayed } };
+}
+
 /** Return the `load` of useCurrent for one trace. It finds the message, and then follows that message while
     a subscriber still waits for it. A refusal is final, because a search can be expensive. */
 function follower(readings, given) {
   let found;
   return async (ask) => {
-    if (!found) {
-      found = await traceFirst(ask, readings, given).catch((error) => {
-        if (!(error.code < 500)) throw error;
-        return { refusal: error.message, needsTopic: error.needsTopic };
-      });
-    } else if (isPending(found.trail)) {
+    if (!found) return found = await traceFirst(ask, readings, given).catch(refusalOf);
+    if (isPending(found.trail)) {
       const { message: { topic, offset }, messages, retained, delayed } = found.trail;
       // Each shard has its own offsets, so a trace by topic can only be repeated.
       const same = messages && !found.reading.offset ? found.reading : { topic, offset };
       found = { ...found, trail: { retained, delayed, ...await ask("trace", { ...same, ...given }) } };
     }
+    if (found.trail?.retained || found.trail?.delayed) found = await withTopicRenewed(ask, found, given);
     return found;
   };
 }

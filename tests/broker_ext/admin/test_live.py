@@ -1,22 +1,26 @@
 """Live messages: the route /messages, the command `subscribe` and the dashboard's list."""
 
 import asyncio
+import itertools
 import json
 import logging
+import re
 import signal
 import subprocess
 import sys
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 
 import pytest
 
+from broker_ext.admin import watches
 from broker_ext.admin.client import PAYLOAD_BYTES_MAX, call
 from broker_ext.admin.operations import Caller
 from broker_ext.admin.routes import Routes
 from broker_ext.routing import watchers
 from broker_ext.wire import Puback, Reason
 from tests.broker_ext.admin.control_socket import command, controlled
-from tests.broker_ext.admin.dashboard import EVIL, visited
+from tests.broker_ext.admin.dashboard import EVIL, link_to, visited
 from tests.broker_ext.admin.fake_cluster import FakeCluster
 from tests.broker_ext.admin.http_api import admin_listener_of
 from tests.broker_ext.shards.served import client_id_on, served
@@ -26,6 +30,7 @@ from tests.support.processes import background, serving
 from tests.support.waiting import TIMEOUT_S, until
 
 LIVE = "section:has(#live)"
+PROGRESS = f"{LIVE} .progress"
 
 
 class Stream:
@@ -300,15 +305,185 @@ async def test_the_dashboard_marks_a_gap_and_watches_again(broker, tmp_path, chr
             await page.lists(["d", "c"], LIVE)
 
 
-async def test_the_dashboard_watches_again_after_a_silent_stream(broker, tmp_path, chromium):
-    gaps = f"document.querySelectorAll('{LIVE} td.warning').length"
+async def test_the_dashboard_watches_again_after_no_answer(broker, tmp_path, chromium, monkeypatch):
+    poll, is_frozen = Routes._poll_watch, False
+
+    async def slowly(routes, request):
+        await until(lambda: not is_frozen)
+        return await poll(routes, request)
+
+    monkeypatch.setattr(Routes, "_poll_watch", slowly)
     async with visited(broker, tmp_path, chromium, "/#live") as (page, _):
-        await page.script(  # the page gives up before the next heartbeat, as at a frozen broker
-            "const set = setTimeout;"
-            "window.setTimeout = (run, ms, ...rest) => set(run, ms === 15000 ? 1000 : ms, ...rest)"
+        await page.script(
+            "const { timeout } = AbortSignal;"
+            "AbortSignal.timeout = (ms) => timeout.call(AbortSignal, ms === 15000 ? 1500 : ms)"
         )
         await page.click("Watch", LIVE)
-        await page.comes_true(f"{gaps} >= 2")
+        await page.shows("Watching #", LIVE)
+        is_frozen = True
+        await page.shows("The connection was lost", PROGRESS)
+        is_frozen = False
+        await page.shows("Watching #", LIVE)
+
+
+async def test_the_status_line_keeps_a_burst_and_an_outage(broker, tmp_path, chromium):
+    async with visited(broker, tmp_path, chromium, "/#live") as (page, operator):
+        await page.click("Watch", LIVE)
+        await page.shows("Watching #", LIVE)
+        for _ in range(5000):
+            broker.core.router.publish(b"burst", b"x" * 4000, 0)
+        await page.shows("5,000 messages so far", PROGRESS)
+        await page.click("Pause", LIVE)
+        bind = operator.listener.url.removeprefix("http://")
+        await operator.listener.stop()
+        async with admin_listener_of(broker, tmp_path, bind=bind):
+            await page.shows("The connection was lost on", PROGRESS)
+            await page.shows("Watching #", LIVE)
+            for _ in range(100):
+                broker.core.router.publish(b"later", b"1", 0)
+            await page.click("Resume", LIVE)
+            await page.lists(["later"] * 100, LIVE)
+            line = await page.text(PROGRESS)
+    assert re.search(r"4,\d00 messages came too fast.* The connection was lost on", line), line
+
+
+@asynccontextmanager
+async def traffic(broker):
+    async def publish():
+        for number in itertools.count():
+            broker.core.router.publish(b"a", b"%d" % number, 0)
+            await asyncio.sleep(0.01)
+
+    task = asyncio.create_task(publish())
+    try:
+        yield
+    finally:
+        task.cancel()
+
+
+async def test_the_list_is_drawn_a_few_times_a_second_and_not_in_a_pause(
+    broker, tmp_path, chromium
+):
+    record = """
+        window.draws = [];
+        new MutationObserver(() => draws.push(performance.now()))
+            .observe(document.querySelector(".live"), {childList: true, subtree: true});
+    """
+    async with visited(broker, tmp_path, chromium, "/#live") as (page, _), traffic(broker):
+        await page.click("Watch", LIVE)
+        await page.rows(LIVE)
+        await page.script(record)
+        await page.comes_true("draws.length >= 6")
+        assert await page.script("return draws[5] - draws[0]") > 5 * 250
+        await page.click("Pause", LIVE)
+        await page.shows("Paused", LIVE)
+        await page.script(record)
+        await page.comes_true(
+            f"/with \\d{{3}} newer/.test(document.querySelector('{PROGRESS}').innerText)"
+        )
+        assert await page.script("return draws") == []
+
+
+async def test_tab_passes_a_running_list_and_enters_a_paused_one(broker, tmp_path, chromium):
+    async def after_the_list():
+        await page.script("document.querySelector('.live').focus()")
+        await page.press("\t")
+        return await page.script(
+            "const at = document.activeElement; return at.name || at.innerText"
+        )
+
+    async with visited(broker, tmp_path, chromium, "/#live") as (page, _), traffic(broker):
+        await page.click("Watch", LIVE)
+        await page.rows(LIVE)
+        assert await after_the_list() == "topic"
+        await page.click("Pause", LIVE)
+        await page.shows("Paused", LIVE)
+        assert await after_the_list() == "Payload"
+
+
+async def test_several_windows_watch_and_publish(broker, tmp_path, chromium):
+    first = chromium.current_window_handle
+    async with visited(broker, tmp_path, chromium, "/#live") as (page, operator):
+        try:
+            for number in range(4):
+                if number:
+                    await asyncio.to_thread(chromium.switch_to.new_window, "window")
+                    link = link_to(operator.listener.url, operator.token)
+                    await asyncio.to_thread(chromium.get, link)
+                    await page.click("Messages")
+                await page.click("Watch", LIVE)
+                await page.shows("Watching #", LIVE)
+            await page.type("topic", "from/the/last")
+            for window in chromium.window_handles:
+                await asyncio.to_thread(chromium.switch_to.window, window)
+                await page.lists(["from/the/last"], LIVE)
+        finally:
+            for window in set(chromium.window_handles) - {first}:
+                await asyncio.to_thread(chromium.switch_to.window, window)
+                await asyncio.to_thread(chromium.close)
+            chromium.switch_to.window(first)
+
+
+async def test_a_watch_outlasts_its_view_and_its_rows_outlast_stop(broker, tmp_path, chromium):
+    async with visited(broker, tmp_path, chromium, "/#live") as (page, _):
+        await page.type("live_filter", "a/+")
+        await page.shows("Watching a/+", LIVE)
+        await page.click("Sessions")
+        await page.lacks("Live messages")
+        broker.core.router.publish(b"a/1", b"1", 0)
+        await page.click("Messages")
+        await page.lists(["a/1"], LIVE)
+        assert (
+            await page.script("return document.querySelector('[name=live_filter]').value") == "a/+"
+        )
+        await page.click("Stop", LIVE)
+        await page.shows("Stopped watching a/+. 1 message.", PROGRESS)
+        await page.lists(["a/1"], LIVE)
+
+
+@pytest.mark.parametrize("end", ["Lock", "leave"])
+async def test_a_watch_ends_with_its_dashboard(broker, tmp_path, chromium, end):
+    async with visited(broker, tmp_path, chromium, "/#live") as (page, _):
+        await page.type("live_filter", "$events/#")
+        await page.shows("A watch is no subscriber", LIVE)
+        assert is_watched(broker, b"$events/a")
+        await (page.click(end) if end == "Lock" else page.script("location = 'about:blank'"))
+        await until(lambda: not is_watched(broker, b"$events/a"))
+
+
+async def test_polled_watches_are_private_and_limited(broker, tmp_path, monkeypatch):
+    monkeypatch.setattr(watches, "WATCHES_MAX", 1)
+    monkeypatch.setattr(watches, "CHARACTERS_MAX", 10)
+    given = {"filters": ["#"]}
+    async with admin_listener_of(broker, tmp_path) as operator:
+        assert (await operator.ask("POST", "/watches", token="", given=given))[0] == 401
+        path = "/watches/" + (await operator.ask("POST", "/watches", given=given))[1]["id"]
+        assert (await operator.ask("POST", "/watches", given=given))[0] == 503
+        for method in ("POST", "DELETE"):
+            assert (await operator.ask(method, path, token=""))[0] == 401
+        for payload in (b"first", b"second"):
+            broker.core.router.publish(b"a", payload, 0)
+        async with asyncio.timeout(TIMEOUT_S):
+            while not (batch := (await operator.ask("POST", path))[1])["messages"]:
+                pass
+        assert (batch["skipped"], [one["payload"] for one in batch["messages"]]) == (1, ["second"])
+
+        monkeypatch.setattr(watches, "IDLE_S", 0)
+        broker.core.router.publish(b"a", b"", 0)
+        await until(lambda: not is_watched(broker))
+        assert (await operator.ask("POST", path))[0] == 404
+        assert (await operator.ask("POST", "/watches", given=given))[0] == 200
+    assert not is_watched(broker)
+
+
+@pytest.mark.unix_socket
+async def test_the_command_says_that_events_need_a_subscriber(broker, tmp_path):
+    async with controlled(broker, tmp_path):
+        for topic, is_told in (("$events/a", True), ("a", False)):
+            printing = asyncio.ensure_future(command(tmp_path, "subscribe", topic, "--count", "1"))
+            await until(partial(is_watched, broker, topic.encode()))
+            broker.core.router.publish(topic.encode(), b"1", 0)
+            assert ("no subscriber" in (await printing).stderr) == is_told
 
 
 async def test_text_stays_text_if_its_cut_splits_a_character(broker, tmp_path):

@@ -99,6 +99,10 @@ async def test_a_delayed_message_is_stored_listed_and_published_when_due(broker,
         ("delayed_cancel", {"key": ""}, 400),
         ("delayed_cancel", {"key": "\ud800"}, 400),
         ("delayed_cancel", {"key": "k", "number": 1}, 400),
+        ("delayed_cancel", {"key": "k", "due_ms": 1}, 400),
+        ("message_show", {}, 400),
+        ("message_show", {"delayed": 1}, 400),
+        ("message_show", {"delayed": 1, "due_ms": 1}, 404),
         ("delayed", {"after": "x"}, 400),
         ("delayed", {"search": "\ud800"}, 400),
     ],
@@ -131,7 +135,14 @@ async def test_pages_and_traces_miss_no_message(broker, tmp_path, monkeypatch, s
     in_order = sorted(range(1, 25), key=lambda number: -(number % 3))
     odd = [number for number in in_order if number % 2]
     async with controlled(broker, tmp_path):
-        for search, numbers in (("", in_order), ("cmd/1", odd), ("y-24", [24]), ("none", [])):
+        twenties = [number for number in in_order if number >= 20]
+        for search, numbers in (
+            ("", in_order),
+            ("cmd/1", odd),
+            ("y-24", [24]),
+            ("KEY-2", [2, *twenties]),
+            ("none", []),
+        ):
             found = await asyncio.to_thread(pages, tmp_path, "delayed", 100, search=search)
             assert [row["number"] for row in found["delayed"]] == numbers
         traced = (await ask(tmp_path, "trace", topic="cmd/1"))["delayed"]
@@ -196,7 +207,7 @@ async def test_a_standby_names_the_owner(broker):
 
 
 async def test_the_dashboard_delays_replaces_traces_and_deletes(broker, tmp_path, chromium):
-    await delay(broker, EVIL.replace("/", ""), 7200)
+    await delay(broker, EVIL.replace("/", ""), 9000)
     async with visited(broker, tmp_path, chromium, "/#messages") as (page, _):
         await page.fill("topic", "cmd/7")
         await page.fill("delay", "120")
@@ -206,7 +217,7 @@ async def test_the_dashboard_delays_replaces_traces_and_deletes(broker, tmp_path
         await page.lists(["cmd/7", EVIL.replace("/", "")], DELAYED)
         assert [row[1:3] for row in await page.rows(DELAYED)] == [
             [EVIL, "in 2 min"],
-            ["none", "in 2 h"],
+            ["none", "in 2.5 h"],
         ]
 
         await page.fill("topic", "cmd/8")
@@ -231,9 +242,83 @@ async def test_the_overview_lists_silent_sources_and_counts_delays(watched, tmp_
         await page.shows("1 delayed message", ".facts")
         await page.shows("3 silent sources", ".facts")
         await page.lists(["sensors/3", "sensors/2", "sensors/1"], SILENT)
-        assert (await page.rows(SILENT))[2][1].startswith("2 min ago")
+        assert (await page.rows(SILENT))[2][1] == "3 min"
         await page.fill("silent_search", "/2")
         await page.lists(["sensors/2"], SILENT)
+
+
+async def test_a_reused_number_cancels_and_shows_no_other_message(broker):
+    due_ms = (await delay(broker, "old", 60, key="k"))["due_ms"]
+    await result(broker, "delayed_cancel", key="k")
+    await broker.crash_and_restart()
+    await delay(broker, "new", 120)
+    assert await result(broker, "delayed_cancel", number=1, due_ms=due_ms) == {"cancelled": False}
+    assert (await answer(broker, "message_show", delayed=1, due_ms=due_ms))[0] == 404
+    assert pending_topics(broker) == ["new"]
+
+
+async def test_delete_spares_the_message_that_has_replaced_the_named_one(
+    broker, tmp_path, chromium
+):
+    await delay(broker, "cmd/old", 60, key="k", payload=EVIL)
+    async with visited(broker, tmp_path, chromium, "/#messages") as (page, _):
+        await page.click("Payload", DELAYED)
+        await page.shows(EVIL, "dialog")
+        await page.click("×", "dialog")  # noqa: RUF001 - the button's text
+        await page.act("Delete", DELAYED)
+        await page.shows("The message to cmd/old", QUESTION)
+        await delay(broker, "cmd/new", 60, key="k")
+        await page.act("Delete", QUESTION)
+        await page.shows("published or replaced", "dialog")
+    assert pending_topics(broker) == ["cmd/new"]
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+async def test_a_trace_follows_retained_and_delayed_messages(broker, tmp_path, chromium, is_stored):
+    if is_stored:
+        await broker.offline_session(b"valve", b"cmd/#")
+    await result(broker, "publish", topic="cmd/7", payload="open", retain=True)
+    await delay(broker, "cmd/7", 60, key="k")
+    async with visited(broker, tmp_path, chromium, "/#message/cmd%2F7") as (page, _):
+        await page.shows("key k", TRACE)
+        await page.act("Delete", DELAYED)
+        await page.act("Delete", QUESTION)
+        await page.lacks("key k", TRACE)
+        await page.shows("retained", TRACE)
+        await result(broker, "retained_delete", topic="cmd/7")
+        await page.lacks("retained", f"{TRACE} .traced")
+        assert ("valve" in await page.text(TRACE)) == is_stored
+
+
+async def test_a_search_ignores_case_and_finds_the_exact_name_first(tmp_path, chromium):
+    async with running(silence=silence_rules({"s/+": "1m"})) as broker:
+        device = await broker.connect(b"device", clean=True)
+        for number in range(1, 301):
+            device.publish(b"s/valve-%d" % number, b"1", qos=0)
+            await delay(broker, "cmd", 1000 - number, key=f"valve-{number}")
+        await device.quiet()
+        broker.core.silence.count(60_000)
+        await broker.core.silence.look()
+        async with visited(broker, tmp_path, chromium) as (page, _):
+            others = [f"valve-{number}" for number in range(199, 190, -1)]
+            await page.fill("silent_search", "Valve-1")
+            await page.lists([f"s/{name}" for name in ("valve-1", *others)], SILENT)
+            await page.go("messages")
+            await page.fill("delayed_search", "Valve-1")
+            await page.shows("valve-199", DELAYED)
+            assert [row[1] for row in await page.rows(DELAYED)] == ["valve-1", *others]
+
+
+async def test_a_silence_includes_the_grace_of_a_start(tmp_path, chromium):
+    async with running(silence=silence_rules({"s/+": "30s"}), will_recovery_delay_s=150) as broker:
+        await (await broker.connect(b"device", clean=True)).deliver(b"s/hall", b"1")
+        await broker.crash_and_restart()
+        broker.core.silence.count(180_000)
+        await broker.core.silence.look()
+        async with visited(broker, tmp_path, chromium) as (page, _):
+            await page.shows("Silent for at least", SILENT)
+            ((_, quiet, _, period),) = await page.rows(SILENT)
+    assert (quiet, period) == ("3 min", "30 s")
 
 
 @pytest.mark.campaign
