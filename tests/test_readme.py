@@ -66,7 +66,7 @@ def test_the_page_of_options_shows_the_default(row):
 
 def test_limits_name_options_that_exist() -> None:
     table = DOCS["configuration.md"].partition("### Limits with an option")[2].partition("###")[0]
-    names = set(re.findall(r"`(\w+)`", table))
+    names = set(re.findall(r"`([a-z]\w*)`", table))
     assert len(names) > 20
     assert names - OPTIONS.keys() == {"max_connections"}  # amqtt's
 
