@@ -222,7 +222,7 @@ async def _start(broker: DurableBroker, _go: Go) -> tuple[float, float]:
 
 
 async def _delete(count: int, broker: DurableBroker, go: Go) -> float:
-    """Return the time from the deletion of the oldest command to that of the newest."""
+    """Return the time between the deletions of the oldest and the newest command."""
 
     async def deleted(command_id: str) -> float:
         while True:
@@ -235,9 +235,11 @@ async def _delete(count: int, broker: DurableBroker, go: Go) -> float:
     async with broker:
         await asyncio.to_thread(go)
         await asyncio.to_thread(go)  # live traffic has begun
-        await broker.status("order-0")  # or the traffic has missed a part of the deletion
-        began_s = await deleted("order-0")
-        return await deleted(f"order-{count - 1}") - began_s
+        ends = "order-0", f"order-{count - 1}"
+        for one in ends:
+            await broker.status(one)  # raises if the traffic has missed a part of the deletion
+        first_s, last_s = sorted(await asyncio.gather(*map(deleted, ends)))
+        return last_s - first_s
 
 
 def _probe(port: int, go: Go) -> list[float]:
