@@ -1,16 +1,24 @@
-"""Adds timers and commands to a finished script, whose own draws stay the same."""
+"""Adds timers, commands and a new vendor to a finished script, whose own draws stay the same."""
 
 from tests.simulation import swarm
 from tests.simulation.commands.script import CommandScript
 from tests.simulation.timers.script import DelayScript, SilenceScript
+from tests.simulation.vendor_script import VendorScript
 
-SCRIPTS = {"delays": DelayScript, "silence": SilenceScript, "commands": CommandScript}
+SCRIPTS = {
+    "delays": DelayScript,
+    "silence": SilenceScript,
+    "commands": CommandScript,
+    "vendor": VendorScript,
+}
 
 
 def draw(script, sender):
     """Give some plans the features of ``swarm.ADDITIONS``."""
     plan = script.plan
     for feature, (share, kinds, without) in swarm.ADDITIONS.items():
+        if feature == "vendor" and not script.has("webhook"):
+            continue
         chance = plan.chance(f"timers: {feature}")
         if plan.kind in kinds and not any(map(script.has, without)) and chance.random() < share:
             plan.features.append(feature)

@@ -151,6 +151,7 @@ class Posted(NamedTuple):
     at: float
     key: bytes
     outcome: str
+    url: str = ""
 
 
 class Answering(NamedTuple):

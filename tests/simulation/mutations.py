@@ -240,6 +240,12 @@ MUTATIONS = {
         "stale-retained",
         "delays",
     ),
+    "new-vendor-gets-the-backlog": Mutation(
+        "broker_ext.sinks.withholding.AccountTopics.allow",
+        lambda *_: True,
+        "foreign-topic",
+        "vendor",
+    ),
     "finished-command-is-sent-again": Mutation(
         "broker_ext.commands.finished.FinishedCommands.read",
         _forget_finished_ids,

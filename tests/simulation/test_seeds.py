@@ -57,6 +57,7 @@ def test_timers_keep_their_promises_through_faults(simulate):
 
 @pytest.mark.campaign
 @pytest.mark.timeout(1800)
+@pytest.mark.promise("P25")
 @pytest.mark.parametrize(
     ("kind", "last"), [("single", 160), ("handlers", 20), ("attached", 10), ("cluster", 15)]
 )
@@ -64,6 +65,15 @@ def test_commands_keep_their_promise_through_faults(simulate, kind, last):
     _, printed = simulate(f"1-{last}", "--kind", kind, "--having", "commands", "--reach")
     assert re.search(r"^0 of \d+ worlds failed", printed, re.MULTILINE), printed
     assert re.search(r"[1-9]\d* +send: repeated after a start", printed), printed
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(1800)
+@pytest.mark.promise("P24")
+def test_a_new_vendor_gets_no_foreign_topic(simulate):
+    _, printed = simulate("1-550", "--having", "vendor", "--reach")
+    assert re.search(r"^0 of \d+ worlds failed", printed, re.MULTILINE), printed
+    assert re.search(r"[1-9]\d* +withheld$", printed, re.MULTILINE), printed
 
 
 @pytest.mark.nightly

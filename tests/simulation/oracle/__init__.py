@@ -33,6 +33,7 @@ silence     the reports of active and silent sources
 waiting     the order of a topic with overdue messages or queued commands
 command_calls       the calls and arrivals of each id of ``send``
 program_commands    the commands of ``send``, and their status
+withheld    the topics that each URL of a webhook gets
 """
 
 from collections import Counter
@@ -60,6 +61,7 @@ from tests.simulation.oracle import (
     stalls,
     stores,
     wills,
+    withheld,
 )
 from tests.simulation.oracle.evidence import Evidence, Finding
 from tests.simulation.oracle.outcomes import DeliveryOutcomes
@@ -88,6 +90,7 @@ RULES = (
     delayed,
     silence,
     program_commands,
+    withheld,
 )
 
 

@@ -43,6 +43,7 @@ ONLY_COUNTED = cite(
 )
 QUEUE_FULL = cite("queue_full", "events", "found the queue of a clean session full")
 UNCHECKED = cite("restored", "libraries", "Later messages and subscriptions are missing")
+WITHHELD = cite("withheld from a new URL", "edits", "so it sends no order there")
 NEWEST_REPEATED = cite("newest state repeated", "webhooks", "The newest is then repeated too")
 
 LAST_MEMBER = cite("last member", "events", "or its shared subscription lost its last member")

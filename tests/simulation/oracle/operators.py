@@ -4,7 +4,7 @@ from collections import Counter, defaultdict
 from math import inf
 
 from tests.simulation.facts import Answering
-from tests.simulation.oracle import manual
+from tests.simulation.oracle import manual, withheld
 from tests.simulation.oracle.backlogs import SINK
 from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import GRACE_S, matches
@@ -107,19 +107,30 @@ def _posted(evidence, outcomes):
     sinks = time.values("sinks")
     if not all(sinks) or time.restores or time.ended == inf:
         return
-    names = [name for sink in sinks[0].values() for name in sink["filters"]]
+    letters = Counter(letter["topic"] for letter in withheld.letters(evidence))
     posted = {post.key.decode() for post in evidence.posts}
     for message in evidence.messages.values():
         is_owed = message.qos and message.has_id and message.accepted < inf
-        if is_owed and any(matches(name, message.topic) for name in names):
+        if is_owed and _is_for_webhook(time, message):
             evidence.reached["posted"] += message.key in posted
             if message.key in posted or evidence.lifetime_s(message)[0] < inf:
+                continue
+            letters[message.topic] -= 1
+            if evidence.grants(manual.WITHHELD if letters[message.topic] >= 0 else None):
                 continue
             due = _due_at_endpoint(evidence, message)
             if not evidence.grants(
                 manual.RETENTION if outcomes.limits_on(message, SINK, due) else None
             ):
                 yield Finding("lost", f"the webhook never got {message}", time.ended, SINK, message)
+
+
+def _is_for_webhook(time, message):
+    """Whether each run that may have routed a message has a filter for it."""
+    return all(
+        any(matches(name, message.topic) for name in sinks["hook"]["filters"])
+        for sinks in time.values("sinks", message.sent, message.routed)
+    )
 
 
 def _posted_qos0(evidence):
@@ -134,8 +145,7 @@ def _posted_qos0(evidence):
     failed = Counter(post.key.decode() for post in evidence.posts if post.outcome == "failed")
     failures = [one.at for one in evidence.of(Answering) if one.outcome != "accepted"]
     for message in evidence.messages.values():
-        is_matched = any(matches(name, message.topic) for name in sink["filters"])
-        if message.qos or not (message.has_id and is_matched):
+        if message.qos or not (message.has_id and _is_for_webhook(time, message)):
             continue
         count, due = posts[message.key], time.by(message.routed)
         evidence.reached["QoS 0 posted"] += count > 0
