@@ -218,6 +218,20 @@ async def test_a_value_that_a_bridge_resends_is_no_sign_of_life(
     assert await watch.after(0) == (["active s/hall"] if is_sign else [])
 
 
+@pytest.mark.parametrize(("period_s", "events"), [(60, []), (61, ["silent s/door"])])
+async def test_a_reconnecting_bridge_swallows_no_report_of_a_short_period(period_s, events):
+    async with watching({"s/+": period_s}) as watch:
+        seen = []
+        for _ in range(4):
+            client = await watch.broker.dial()
+            client.send(client.connect_packet(b"gateway", clean=True)._replace(is_bridge=True))
+            await client.next(Connack)
+            client.publish(b"s/door", b"closed", 0, retain=True)
+            await client.quiet()
+            seen += await watch.after(25)
+        assert seen == ["active s/door", *events]
+
+
 @pytest.mark.parametrize("qos", [0, 1])
 async def test_our_bridge_tells_a_first_report_from_a_fetched_value(qos):
     async with running() as hub:

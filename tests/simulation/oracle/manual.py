@@ -126,5 +126,5 @@ BOTH_REASONS = cite(
 )
 ESTIMATE = cite("estimate", "broker_ext/metrics/counters.py", "and the drop counter are estimates")
 OTHER_SUBSCRIBER = cite(
-    "pending beside another subscriber", "commands", "there is no receipt for the device"
+    "pending beside another subscriber", "commander", "there is no receipt for the device"
 )
