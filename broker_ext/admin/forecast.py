@@ -16,7 +16,7 @@ from broker_ext.broker import Broker
 from broker_ext.config.settings import Settings
 from broker_ext.retention.history_limit import NAMES_BYTES
 from broker_ext.retention.urgent_sessions import DAY_MS, NEAR, BacklogSize
-from storage.api import LogState, LossKind
+from storage.api import LogState, LossKind, is_client_or_handler
 from storage.api.errors import RecordDamaged
 
 FORECAST_MS_MAX: Final = 365 * DAY_MS
@@ -85,7 +85,11 @@ async def forecast(broker: Broker) -> Forecast:
         if loss.kind != LossKind.DROPPED:  # the backlog was lost after it was counted
             backlogs.pop(loss.client_id, None)
     largest = max(backlogs, key=lambda name: backlogs[name].bytes, default=b"")
-    usage = {name: session_usage(broker.settings, backlog) for name, backlog in backlogs.items()}
+    usage = {
+        name: session_usage(broker.settings, backlog)
+        for name, backlog in backlogs.items()
+        if is_client_or_handler(name)  # a shared subscription has only the limits of the history
+    }
     times = [(name, backlog.loses_ms) for name, backlog in backlogs.items()]
     times += broker.losses.denied.items()
     tomorrow_ms = broker.clock.now_ms() + DAY_MS

@@ -18,6 +18,7 @@ from broker_ext.cli.advice import leave_out_commands, locate_cures
 from broker_ext.cli.checks import check_lines, shown_by_losses, shown_by_problems, unhealthy_checks
 from broker_ext.cli.printing import (
     history_line,
+    is_failing,
     loss_lines,
     missing_line,
     missing_shards,
@@ -164,7 +165,7 @@ def _summary(
     if now.timers:
         yield now.timers, ""
     for queue in listed:
-        if not queue["trouble"]:  # `loss_lines` reports failing bridges
+        if not is_failing(queue):  # `loss_lines` reports the others
             yield queue_line(queue), ""
     locate_cures(losses["parked"], data)
     for line in loss_lines(losses, queues):

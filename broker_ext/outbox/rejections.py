@@ -2,7 +2,8 @@
 
 Such a destination is reachable and has no backlog, so only the dead letters would reveal the fault.
 The report is stored, because the next rejections may come long after a restart. It ends with the
-next delivery, or when the address or the filters are edited: then no message may ever follow.
+next delivery. It also ends when the address or the filters are edited, or when no dead letter is
+left: then no message may ever follow.
 """
 
 from collections.abc import Iterable
@@ -41,6 +42,8 @@ class RejectionStreak:
         self.in_a_row = 0
         self.trouble = ""
         self.since_ms = 0
+        self._looked_at = 0
+        """The value of ``in_a_row`` at the last look."""
         self._committer = committer
         self._key = _REPORTS.prefix + client_id
         self._route_checksum = crc32(repr(sorted(map(str, route))).encode())
@@ -68,6 +71,17 @@ class RejectionStreak:
         self.in_a_row = 0
         if self.trouble:
             self._end_report()
+
+    def look(self, *, has_dead_letters: bool) -> bool:
+        """End the streak if an operator has removed its dead letters. Return whether it has ended.
+
+        Called each second. The dead letter of a new rejection may not be stored yet.
+        """
+        is_over = 0 < self.in_a_row == self._looked_at and not has_dead_letters
+        if is_over:
+            self.note_delivery()
+        self._looked_at = self.in_a_row
+        return is_over
 
     def _report(self, cause: str) -> None:
         self.trouble, self.since_ms = f"{REJECTS_ALL} ({cause})", self._committer.clock.now_ms()

@@ -688,6 +688,12 @@ class OutboxReads(Protocol):
         """
         ...
 
+    async def newest_dead_letters(
+        self, queue: bytes, before: tuple[int, int] = (FOREVER_MS, 0), limit: int = 100
+    ) -> list[Message]:
+        """Like ``dead_letters``, in the reverse order."""
+        ...
+
     async def find(self, queue: bytes, offset: int) -> Message | None:
         """Return a queue's copy of a message of the history, without its body and ``said``.
 

@@ -89,14 +89,17 @@ def first_expiry_ms(txn: ReadTxn) -> int:
     return next(deadlines, FOREVER_MS)
 
 
-def dead_letters(txn: ReadTxn, queue: bytes, after: tuple[int, int], limit: int) -> list[Message]:
-    """Return a page of a queue's dead letters, beginning after the given (ended_ms, id)."""
+def dead_letters(
+    txn: ReadTxn, queue: bytes, place: tuple[int, int], limit: int, *, reverse: bool = False
+) -> list[Message]:
+    """Return a page of a queue's dead letters, beginning beyond the given (ended_ms, id)."""
     packed = txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + queue)
     if packed is None:
         return []
     dead = packed + b"\x01"
-    start = dead + U64.pack(after[0]) + U64.pack(after[1] + 1)
-    rows = txn.scan(Space.OUTBOX_ENDED, start, packed + b"\x02")
+    key = dead + U64.pack(place[0]) + U64.pack(place[1])
+    start, stop = (dead, key) if reverse else (key + b"\x00", packed + b"\x02")
+    rows = txn.scan(Space.OUTBOX_ENDED, start, stop, reverse=reverse)
     return [
         row.message(queue, _sound_body(txn, row), said_of(txn, row))
         for row in _sound_rows(txn, [key for key, _ in islice(rows, limit)])
@@ -251,6 +254,11 @@ class Reads:
         self, queue: bytes, after: tuple[int, int] = (0, 0), limit: int = 100
     ) -> list[Message]:
         return await self._read(lambda txn: dead_letters(txn, queue, after, limit))
+
+    async def newest_dead_letters(
+        self, queue: bytes, before: tuple[int, int] = (FOREVER_MS, 0), limit: int = 100
+    ) -> list[Message]:
+        return await self._read(lambda txn: dead_letters(txn, queue, before, limit, reverse=True))
 
     async def find(self, queue: bytes, offset: int) -> Message | None:
         packed = await self._read(lambda txn: txn.get(Space.OUTBOX_QUEUE, NAME_PREFIX + queue))

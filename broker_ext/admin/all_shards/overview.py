@@ -27,6 +27,7 @@ NOT_SUMMED: Final[dict[str, Callable[[Sequence[Any]], Any]]] = {
     "trouble_since_ms": _earliest,
     "oldest_ms": max,
     "last_done_ms": max,
+    "newest_dead_ms": max,
     "lag": max,
 }
 """The function that combines the shards' values, for each key that must not be summed."""
@@ -119,6 +120,7 @@ async def losses(shards: ShardSet, given: Result) -> Result:
             "counted_ms": min(reports.each("counted_ms")),
             "recent": listed(map(LossCandidate.of_row, recent)),
             "parked": [row for rows in reports.each("parked") for row in rows],
+            "full_queues": sum(reports.each("full_queues")),
             "dropped": total(reports.each("dropped")),
         }
     )

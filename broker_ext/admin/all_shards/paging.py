@@ -67,14 +67,20 @@ def tokens_of(after: str, count: int, first: str = "") -> list[str]:
 
 
 def oldest_first(
-    rows: Mapping[int, Sequence[dict[str, Any]]], time: str, limit: int | None = None
+    rows: Mapping[int, Sequence[dict[str, Any]]],
+    time: str,
+    limit: int | None = None,
+    *,
+    reverse: bool = False,
 ) -> list[tuple[int, dict[str, Any]]]:
     """Merge the shards' rows by time into (shard, row) pairs, keeping each shard's order.
 
     time: The key of a row's time.
+    reverse: The shards' rows and the result have the newest first.
     """
     lists = [[(shard, row) for row in own] for shard, own in rows.items()]
-    return list(islice(heapq.merge(*lists, key=lambda placed: placed[1][time]), limit))
+    merged = heapq.merge(*lists, key=lambda placed: placed[1][time], reverse=reverse)
+    return list(islice(merged, limit))
 
 
 class Bookmarks:

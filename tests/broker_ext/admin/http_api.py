@@ -47,6 +47,7 @@ ARGUMENTS = {
     "outbox_drop": {"message_id": 2, "actor": "me"},
     "outbox_reissue_many": {"message_ids": [3], "actor": "me"},
     "outbox_drop_many": {"message_ids": [4], "actor": "me"},
+    "outbox_outcomes": {"message_ids": [1]},
     "outbox_discard": {"sink": "gone"},
     "outbox_purge": {"done_kept_ms": 0, "dead_kept_ms": 0},
 }

@@ -186,25 +186,25 @@ async def test_the_progress_of_resending_outlasts_its_view_and_its_list(
     answer, turns = Operations.answer, asyncio.Semaphore(1)
 
     async def in_turns(self, name, *arguments):
-        if name == "outbox_reissue":
+        if name == "outbox_reissue_many":
             await turns.acquire()
         return await answer(self, name, *arguments)
 
     monkeypatch.setattr(Operations, "answer", in_turns)
-    for topic in (b"a", b"b", b"c"):
-        await dead_letter(broker, topic)
+    for _ in range(201):
+        await dead_letter(broker, b"a")
     async with visited(broker, tmp_path, chromium, "/#letters") as (page, _):
         await page.act("Send all again")
         await page.act("Send all again", QUESTION)
-        await page.shows("Sent 1 of 3 again.")
+        await page.shows("Queued 100 of 201 again")
         await page.click("Events")
         turns.release()
-        await page.shows("Dead letters for erp: Sent 2 of 3 again.", "main.events")
+        await page.shows("Dead letters for erp: Queued 200 of 201 again", "main.events")
         await page.click("Delivery")
-        await page.shows("Sent 2 of 3 again.", "main.delivery")
+        await page.shows("Queued 200 of 201 again", "main.delivery")
         await page.comes_true("document.querySelector('.queue [aria-disabled=true]')")
         turns.release()
-        await page.shows("Dead letters for erp: Sent 3 of 3 again.", "section:has(#letters)")
+        await page.shows("Dead letters for erp: Queued 201 of 201", "section:has(#letters)")
 
 
 async def test_a_mistyped_topic_of_a_deleted_message_is_not_delivered(broker, tmp_path, chromium):

@@ -50,10 +50,10 @@ async def test_quick_clicks_in_different_rows_send_those_rows(broker, tmp_path, 
     for topic in (b"a", b"b", b"c", b"d"):
         await dead_letter(broker, topic)
     async with visited(broker, tmp_path, chromium, "/#letters") as (page, _):
-        await page.lists(["a", "b", "c", "d"], LETTERS)
+        await page.lists(["d", "c", "b", "a"], LETTERS)
         await page.script(in_rows)
-        await page.lists(["c"], LETTERS)
-    assert sorted(await claimed_topics(broker)) == [b"a", b"b", b"d"]
+        await page.lists(["b"], LETTERS)
+    assert sorted(await claimed_topics(broker)) == [b"a", b"c", b"d"]
 
 
 async def test_all_letters_are_sent_again_in_order_except_expired_ones(broker, tmp_path, chromium):
@@ -70,7 +70,7 @@ async def test_all_letters_are_sent_again_in_order_except_expired_ones(broker, t
         await page.act("Send all again")
         await page.shows("Send 26 dead letters for erp again?", QUESTION)
         await page.act("Send all again", QUESTION)
-        await page.shows("Sent 25 of 26 again. Skipped 1 as expired or superseded.")
+        await page.shows("Queued 25 of 26 again: 25 waiting. Skipped 1 as expired or superseded.")
         await page.lists(["late"], LETTERS)
     assert await claimed_topics(broker) == topics
 
@@ -93,13 +93,13 @@ async def test_a_letter_that_fails_again_stays_in_a_long_list(broker, tmp_path, 
     worker = Worker(broker.core.committer, b"erp")
     async with visited(broker, tmp_path, chromium, "/#letters") as (page, _):
         await page.act("Send again")
-        await page.lists(topics[1:21], LETTERS)
+        await page.lists(topics[23:3:-1], LETTERS)
         (message,) = (await worker.claim()).messages
         await worker.failed(message, Failure.REJECTED)
-        await page.lists(topics[:21], LETTERS)
+        await page.lists(topics[24:4:-1], LETTERS)
         await page.act("Delete")
         await page.act("Delete", QUESTION)
-        await page.lists(topics[1:21], LETTERS)
+        await page.lists(topics[23:3:-1], LETTERS)
 
 
 async def test_a_double_click_dismisses_one_password(broker, tmp_path, chromium):

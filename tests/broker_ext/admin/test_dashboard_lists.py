@@ -107,7 +107,7 @@ async def test_all_dead_letters_and_events_can_be_reached(broker, tmp_path, chro
         await broker.connect(b"device-%02d" % number)
     async with visited(broker, tmp_path, chromium, "/#letters") as (page, _):
         await page.click("Show more")
-        await page.lists(topics, LETTERS)
+        await page.lists(topics[::-1], LETTERS)
         await page.lacks("Show more")
         await page.click("Events")
         await page.shows("device-59 connected", "li")
@@ -123,10 +123,10 @@ async def test_a_dead_letter_that_fails_again_is_listed_again(broker, tmp_path, 
     worker = Worker(broker.core.committer, b"erp")
     async with visited(broker, tmp_path, chromium, "/#letters") as (page, _):
         await page.act("Send again")
-        await page.lists(["second"], LETTERS)
+        await page.lists(["first"], LETTERS)
         (message,) = (await worker.claim()).messages
         await worker.failed(message, Failure.REJECTED)
-        await page.lists(["first", "second"], LETTERS)
+        await page.lists(["second", "first"], LETTERS)
     (record,) = await broker.store.outbox.audit(0, 10)
     assert record.actor == b"the page"
 

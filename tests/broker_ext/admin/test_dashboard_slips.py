@@ -94,7 +94,7 @@ async def test_a_double_click_publishes_once_and_sends_one_dead_letter(broker, t
         await page.shows("stored at offset 2")
         await page.click("Delivery")
         await page.double_click("Send again")
-        await page.lists(["second"], "section:has(#letters)")
+        await page.lists(["first"], "section:has(#letters)")
     assert await broker.history() == [b"open", b"open"]
     assert len(await broker.store.outbox.audit(0, 10)) == 1
 

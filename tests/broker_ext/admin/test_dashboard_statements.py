@@ -71,7 +71,7 @@ async def test_a_webhook_whose_latest_messages_are_dead_letters_is_failing(
         assert [await state_after(b"bad"), await state_after(b"bad")] == ["failing"] * 2
         await broker.restart()
         async with visited(broker, tmp_path, chromium, "/#sinks") as (page, _):
-            await page.shows("2\tfailing: its latest message is a dead letter")
+            await page.shows("2\tfailing: 2 dead letters, the newest")
             await page.go("#session/alerts")
             await page.shows("This is a sink to http://127.0.0.1", "dialog[open]")
         assert [await state_after(b"good"), await state_after(b"bad")] == ["ok"] * 2
@@ -84,7 +84,7 @@ async def test_the_result_of_send_all_again_has_its_time(broker, tmp_path, chrom
     async with visited(broker, tmp_path, chromium, "/#letters") as (page, _):
         await page.act("Send all again")
         await page.act("Send all again", QUESTION)
-        await page.shows("Sent 1 of 1 again. Finished at ")
+        await page.shows("Queued 1 of 1 again: 1 waiting. Queued at ")
 
 
 async def test_a_failing_handler_comes_before_an_absent_fleet(broker, tmp_path, chromium):

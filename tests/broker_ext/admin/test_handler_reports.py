@@ -191,7 +191,8 @@ async def test_other_queues_also_keep_the_order_through_several_reissues(broker,
         ([1, "n/a", "n/a"], "retrying"),
         ([1, "n/a", "n/a", "n/a"], "failing"),
         ([1, "n/a", "n/a", "n/a", 1], "retrying"),
-        (["bad"] * 3, "working"),
+        (["bad"] * 3, "failing"),
+        ([1, *["bad"] * 3], "working"),
     ],
 )
 async def test_a_handler_is_failing_while_no_call_succeeds(broker, payloads, state):

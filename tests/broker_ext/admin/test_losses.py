@@ -314,7 +314,7 @@ async def test_the_backlog_of_a_group_is_counted_like_that_of_a_session(backend,
         assert row["backlog"] == 37
         assert " 37 " in (await command(tmp_path, "groups")).output
         report = await losses(broker.core)
-        assert report["largest"] == report["near_limit"]["client_id"] == group
+        assert (report["largest"], report["near_limit"]) == (group, None)
         listed = (await sessions(broker.core))["sessions"]
         assert [one["client_id"] for one in listed] == ["pump", "worker"]
 

@@ -214,6 +214,7 @@ HARMLESS_ROUTES = {
     *("delayed", "commands", "silent"),
     *("replay", "replay_progress", "replay_cancel", "user_changed", "group_backlogs"),
     *("outbox_backlog", "outbox_dead_letters", "outbox_show", "outbox_audit", "outbox_parked"),
+    "outbox_outcomes",
     *("shards", "shard_catch_up", "cluster", "cluster_catch_up", "gap_dismiss"),
 }
 

@@ -153,5 +153,5 @@ def test_a_backup_is_not_opened(tmp_path: Path) -> None:
     assert run("restore", backup, "--data", str(tmp_path / "again")).code == 0
 
 
-def test_the_table_says_where_the_dead_letters_of_a_bridge_are() -> None:
-    assert QUEUES["dead"]({"kind": "bridge", "dead": 0}) == "in $sessions"
+def test_the_table_counts_the_dead_letters_of_a_bridge() -> None:
+    assert QUEUES["dead"]({"kind": "bridge", "dead": 0, "dead_in_sessions": 12}) == "12"

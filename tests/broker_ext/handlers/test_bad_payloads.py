@@ -33,10 +33,10 @@ async def start(broker, **options):
         ([2, 2], "failing"),
         (["21,5", 0], "working"),
         ([0, *["21,5"] * 5], "working"),
-        (["21,5", 3], "working"),
+        (["21,5", 3], "failing"),
     ],
 )
-async def test_a_handler_is_failing_while_each_message_has_had_an_error(broker, payloads, state):
+async def test_a_handler_with_dead_letters_is_failing_until_a_success(broker, payloads, state):
     await start(broker)
     await publish(broker, *payloads)
     await idle(broker)

@@ -447,6 +447,8 @@ async def test_dead_letters_are_listed_in_pages_in_order_of_failure(outbox: Outb
     assert [one.id for one in told] == [4, 2, 1, 3, 5]
     assert [(one.ended_ms, one.id) for one in told] == sorted((o.ended_ms, o.id) for o in told)
     assert all(one.message is not None for one in told)
+    assert await reads.newest_dead_letters(HOOK) == told[::-1]
+    assert await reads.newest_dead_letters(HOOK, (told[3].ended_ms, told[3].id), 2) == told[2:0:-1]
     assert await reads.dead_letters(b"hoo") == await reads.dead_letters(b"never") == []
 
 

@@ -312,6 +312,27 @@ async def test_dead_letters_of_all_shards_are_listed_by_age_and_found_by_their_i
     assert (await fleet.ask("outbox_dead_letters", queue="erp"))["dead_letters"] == []
 
 
+async def test_dead_letters_of_all_shards_are_searched_and_changed_together(fleet, monkeypatch):
+    monkeypatch.setattr("broker_ext.admin.outbox.SEARCHED_MAX", 2)
+    topics = ["a1", "a2", "b1", "b2", "b3", "b4", "a3"]
+    for topic, shard in zip(topics, [1, 0, 1, 1, 1, 1, 2], strict=True):
+        fleet.clock.advance(ms=1)
+        await dead_letter(fleet.brokers[shard], topic.encode())
+    query = {"queue": "erp", "limit": 1, "newest_first": True}
+    rows = await fleet.all_pages("outbox_dead_letters", "dead_letters", **query)
+    assert [row["topic"] for row in rows] == ["a3", "b4", "b3", "b2", "b1", "a2", "a1"]
+    found = await fleet.all_pages("outbox_dead_letters", "dead_letters", search="A", **query)
+    assert [row["topic"] for row in found] == ["a3", "a2", "a1"]
+    ids = [row["id"] for row in found]
+    result = await fleet.ask("outbox_reissue_many", message_ids=ids, actor="me")
+    new_ids = [one["new_id"] for one in result["reissued"]]
+    outcomes = await fleet.ask("outbox_outcomes", message_ids=[*new_ids, rows[1]["id"]])
+    assert (outcomes["pending"], outcomes["dead"]) == (new_ids, 1)
+    result = await fleet.ask("outbox_drop_many", message_ids=[ids[0], rows[1]["id"]], actor="me")
+    assert result["dropped"] == [rows[1]["id"]]
+    assert [(one["message_id"], one["code"]) for one in result["refused"]] == [(ids[0], 409)]
+
+
 async def test_a_trace_has_the_subscribers_of_every_shard_that_stored_the_topic(fleet):
     for shard, messages in ((0, 2), (2, 1)):
         broker = fleet.brokers[shard]

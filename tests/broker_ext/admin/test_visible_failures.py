@@ -1,0 +1,251 @@
+"""No row turns green without a reason, in the API, the commands and the dashboard."""
+
+import asyncio
+import json
+
+import pytest
+
+from broker_ext.admin import outbox
+from broker_ext.admin.operations import Operations
+from broker_ext.config.silence import silence_rules
+from broker_ext.wire import Puback, Publish
+from broker_ext.wire.reasons import Reason
+from storage.api import Entry
+from storage.api.outbox import Enqueue, Failure
+from storage.commit.queues import Worker
+from tests.broker_ext.admin.control_socket import command, controlled
+from tests.broker_ext.admin.dashboard import QUESTION, visited
+from tests.broker_ext.admin.handler_steps import Application
+from tests.broker_ext.bridges.conftest import remote
+from tests.broker_ext.bridges.steps import bridge, bridged, patterns
+from tests.broker_ext.sinks import steps
+from tests.broker_ext.sinks.receiver import Answer
+from tests.broker_ext.sinks.webhooks import hook, with_endpoint
+from tests.support.mqtt import running
+from tests.support.waiting import until
+
+__all__ = ["remote"]
+pytestmark = [pytest.mark.campaign, pytest.mark.unix_socket]
+
+ALL_CLEAR = "No backlog is at risk"
+LETTERS, SINKS, HANDLERS = (f"section:has(#{name})" for name in ("letters", "sinks", "handlers"))
+
+
+async def printed(broker, folder, line):
+    async with controlled(broker, folder):
+        return " ".join((await command(folder, *line.split())).output.split())
+
+
+async def add_letters(broker, topics, said=b""):
+    committer, now_ms = broker.core.committer, broker.clock.now_ms()
+    entries = (Entry(0, topic.encode(), b"1", 1) for topic in topics)
+    ops = (Enqueue(b"erp", one, now_ms, failure=Failure.REJECTED, said=said) for one in entries)
+    await asyncio.gather(*map(committer.apply, ops))
+
+
+async def answer(end, count, reason):
+    for _ in range(count):
+        end.send(Puback((await end.next(Publish)).packet_id, reason))
+
+
+@pytest.mark.parametrize("payload", [b"bad", b"raises"])
+async def test_a_restarted_handler_fails_until_a_success(payload, broker, tmp_path, chromium):
+    app = await Application(broker).start()
+    for _ in range(2):  # too few to pause the handler
+        await steps.publish(broker, payload, topic=b"s/1")
+    await app.idle()
+    await app.idle(after_ms=6000)
+    broker.clock.advance(ms=3_600_000 * 3)
+    await broker.restart()
+    app = await Application(broker).start()
+    await app.idle()
+    await broker.core.handlers.look()
+    assert "handler app has 0 queued: failing, 2 dead" in await printed(broker, tmp_path, "history")
+    async with visited(broker, tmp_path, chromium, "/#handlers") as (page, _):
+        await page.shows("failing: 2 dead letters, the newest 3 h", f"{HANDLERS} td.warning")
+        await page.shows("app is failing: 2 dead letters", ".verdict")
+        await steps.publish(broker, b"1", topic=b"s/1")
+        await page.shows("working", f"{HANDLERS} td.here")
+        await page.shows(ALL_CLEAR, ".verdict")
+
+
+async def test_a_restarted_webhook_fails_until_a_success(tmp_path, chromium):
+    async with with_endpoint(Answer(), Answer(422), Answer(422), workers=1) as (broker, _):
+        await steps.publish(broker, b"good", b"bad", b"bad")
+        await until(lambda: steps.sink(broker).metrics.dead == 2)
+        await broker.restart()
+        assert "no delivery since the start: alerts" in await printed(broker, tmp_path, "health")
+        history = await printed(broker, tmp_path, "history")
+        assert "sink alerts has 0 queued: failing, 2 dead letter(s), the newest" in history
+        assert ALL_CLEAR.lower() not in history
+        async with visited(broker, tmp_path, chromium, "/#sinks") as (page, _):
+            await page.shows("failing: 2 dead letters, the newest", f"{SINKS} td.loss")
+            await page.shows("alerts is failing: 2 dead letters", ".verdict.loss")
+            await steps.publish(broker, b"good")
+            await page.shows("ok", f"{SINKS} td.here")
+
+
+async def test_a_restarted_bridge_fails_until_a_success(remote, tmp_path, chromium):
+    async with running(bridges=bridged(remote.port, *patterns("out/#"))) as edge:
+        end = await remote.accept()
+        await steps.publish(edge, b"good", b"bad", topic=b"out/a")
+        await answer(end, 1, 0)
+        await answer(end, 1, Reason.NOT_AUTHORIZED)
+        await until(lambda: bridge(edge).metrics.dead)
+        await edge.restart()
+        end = await remote.accept(present=True)
+        async with visited(edge, tmp_path, chromium, "/#sinks") as (page, _):
+            await page.shows("up is failing: 1 dead letter, the newest", ".verdict.loss")
+            await steps.publish(edge, b"good", topic=b"out/a")
+            await answer(end, 1, 0)
+            await page.shows("ok", f"{SINKS} td.here")
+
+
+async def test_a_bridge_links_its_dead_letters_until_they_are_deleted(remote, tmp_path, chromium):
+    async with running(bridges=bridged(remote.port, *patterns("out/#"))) as edge:
+        end = await remote.accept()
+        await steps.publish(edge, *[b"bad"] * 12, topic=b"out/a")
+        await answer(end, 12, Reason.NOT_AUTHORIZED)
+        async with visited(edge, tmp_path, chromium, "/#sinks") as (page, _):
+            await page.shows("12", f"{SINKS} a[href='#letters']")
+            await page.shows("every message is rejected", f"{SINKS} td.loss")
+            await edge.core.bridges.look()
+            await edge.core.bridges.look()
+            assert bridge(edge).trouble
+            await outbox.outbox_drop_many(edge.core, message_ids=tuple(range(1, 13)), actor="ann")
+            await edge.core.bridges.look()
+            await page.shows("ok", f"{SINKS} td.here")
+            await page.shows(ALL_CLEAR, ".verdict")
+
+
+async def test_a_webhook_stops_failing_when_its_dead_letters_are_deleted():
+    async with with_endpoint(*[Answer(422)] * 12) as (broker, _):
+        await steps.publish(broker, *[b"bad"] * 12)
+        await until(lambda: steps.sink(broker).metrics.dead == 12)
+        await steps.run_for(broker, 3)
+        assert steps.sink(broker).trouble
+        await outbox.outbox_drop_many(broker.core, message_ids=tuple(range(1, 13)), actor="ann")
+        await steps.run_for(broker, 1)
+        (row,) = await outbox.outbox_backlog(broker.core)
+        assert (row["trouble"], row["is_giving_up"]) == ("", False)
+
+
+async def test_a_bridge_with_parked_messages_is_not_green(remote, tmp_path, chromium):
+    async with running(bridges=bridged(1, *patterns("out/#"))) as edge:
+        await steps.publish(edge, b"1", b"2", topic=b"out/a")
+        await edge.restart(bridges=bridged(remote.port, *patterns("other/#")))
+        await remote.accept()
+        await edge.core.parked.look()
+        async with visited(edge, tmp_path, chromium, "/#sinks") as (page, _):
+            await page.shows("2 parked", f"{SINKS} td.warning")
+            await page.shows("nothing delivers 2 queued messages", ".verdict")
+
+
+async def test_mostly_silent_sources_get_no_all_clear(tmp_path, chromium):
+    async with running(silence=silence_rules({"s/+": "1m"})) as broker:
+        device = await broker.connect(clean=True)
+        for topic in (b"s/1", b"s/2"):
+            await device.deliver(topic, b"1")
+        broker.clock.advance(ms=60_000)
+        broker.core.silence.start()  # or the step of the clock would be an outage
+        broker.core.silence.count(60_000)
+        await broker.core.silence.look()
+        await device.deliver(b"s/3", b"1")
+        assert "most sources are silent: 2 of 3" in await printed(broker, tmp_path, "history")
+        async with visited(broker, tmp_path, chromium) as (page, _):
+            await page.shows("Most sources are silent: 2 of 3.", ".verdict")
+            assert ALL_CLEAR not in await page.text(".need")
+            await device.deliver(b"s/4", b"1")
+            await page.shows(ALL_CLEAR, ".verdict")
+
+
+async def test_a_clean_session_that_loses_messages_gets_no_all_clear(tmp_path, chromium):
+    async with running(max_queued_messages=2, max_inflight=1) as broker:
+        await broker.subscriber(b"phone", b"news", clean=True)
+        await (await broker.connect(clean=True)).deliver(b"news", *[b"1"] * 10)
+        assert ALL_CLEAR.lower() not in await printed(broker, tmp_path, "history")
+        async with visited(broker, tmp_path, chromium) as (page, _):
+            await page.shows("phone loses messages to a full queue", ".verdict")
+            assert ALL_CLEAR not in await page.text(".need")
+
+
+async def test_a_group_is_not_warned_of_the_limit_of_sessions(tmp_path, chromium):
+    async with running(max_held_messages=100) as broker:
+        await broker.offline_session(b"worker", b"$share/pool/jobs")
+        await steps.publish(broker, *[b"1"] * 150, topic=b"jobs")
+        async with visited(broker, tmp_path, chromium) as (page, _):
+            await page.shows("largest backlog: $share/pool/jobs", ".need")
+            await page.shows(ALL_CLEAR, ".verdict")
+
+
+async def test_a_resend_tells_what_became_of_the_letters(broker, tmp_path, chromium):
+    await add_letters(broker, ["order"] * 17)
+    worker = Worker(broker.core.committer, b"erp")
+    async with visited(broker, tmp_path, chromium, "/#letters") as (page, _):
+        await page.act("Send all again")
+        await page.act("Send all again", QUESTION)
+        await page.shows("Queued 17 of 17 again: 17 waiting.")
+        first, *others = (await worker.claim(limit=100)).messages
+        await worker.done(first)
+        await asyncio.gather(*(worker.failed(one, Failure.REJECTED) for one in others))
+        await page.shows("Queued 17 of 17 again: 1 delivered, 16 failed again.")
+
+
+async def test_an_interrupted_resend_says_so(broker, tmp_path, chromium, monkeypatch):
+    real, requests = Operations.answer, []
+
+    async def hang_in_second(self, name, *arguments):
+        requests.append(name)
+        if name == "outbox_reissue_many" and requests.count(name) > 1:
+            await asyncio.Event().wait()
+        return await real(self, name, *arguments)
+
+    monkeypatch.setattr(Operations, "answer", hang_in_second)
+    await add_letters(broker, ["order"] * 130)
+    async with visited(broker, tmp_path, chromium, "/#letters") as (page, operator):
+        await page.act("Send all again")
+        await page.act("Send all again", QUESTION)
+        await until(lambda: requests.count("outbox_reissue_many") == 2)
+        await operator.listener.stop()
+        await page.shows("Queued 100 of 130 again: 100 waiting. Interrupted at ")
+        await page.shows("Another 30 may have been queued.")
+
+
+async def test_the_newest_letters_come_first_and_can_be_searched(broker, tmp_path, chromium):
+    await add_letters(broker, ["Valve/7"], b"HTTP 422: secret")
+    await add_letters(broker, [f"order/{number}" for number in range(outbox.SEARCHED_MAX + 1)])
+    newest = f"order/{outbox.SEARCHED_MAX}"
+
+    async def topics(options):
+        text = await printed(broker, tmp_path, f"outbox dead-letters --json --limit 1 {options}")
+        return [one["topic"] for one in json.loads(text)]
+
+    assert newest in await printed(broker, tmp_path, "outbox dead-letters --limit 1")
+    assert await topics("") == await topics("--newest-first --search http") == ["Valve/7"]
+    assert await topics("--search secret") == []
+    async with visited(broker, tmp_path, chromium, "/#letters") as (page, _):
+        assert (await page.rows(LETTERS))[0][0] == newest
+        await page.fill("letters", "valve")
+        await page.lists(["Valve/7"], LETTERS)
+        await page.act("Send all again")
+        await page.shows("Send 502 dead letters for erp again?", QUESTION)
+        await page.shows("includes those that the search hides", QUESTION)
+
+
+async def test_the_page_names_withheld_messages_and_their_account(tmp_path, chromium):
+    async with with_endpoint(Answer(401)) as (broker, receiver):
+        await steps.publish(broker, b"order")
+        await receiver.count(1)
+        await broker.restart(sinks=hook(receiver, filters=("w",), headers={"X-Tenant": "other"}))
+        await steps.publish(broker, b"sunny", topic=b"w")
+        await until(lambda: steps.sink(broker).metrics.dead and steps.sink(broker).metrics.done)
+        await broker.core.sinks.report_withheld()
+        async with visited(broker, tmp_path, chromium) as (page, _):
+            await page.shows("$sink/alerts withholds messages", ".verdict")
+            await page.shows("outbox reissue --withheld alerts", "section:has(#problems)")
+            await page.click("Delivery")
+            await page.shows("1 withheld", f"{SINKS} td.warning")
+            for button in ("Send again", "Send all again"):
+                await page.act(button)
+                await page.shows(f"account at http://127.0.0.1:{receiver.port}", QUESTION)
+                await page.act("Cancel", QUESTION)
