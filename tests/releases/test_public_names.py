@@ -35,9 +35,9 @@ def test_mypy_rejects_a_misspelt_import(tmp_path):
 
 def test_the_examples_and_the_manual_import_only_public_names():
     files = [*ROOT.glob("interop/examples/**/*.py"), *ROOT.glob("broker_ext/docs/*.md")]
-    pattern = re.compile(r"^ *from ((?:broker_ext|storage)\S*) import (.+)", re.MULTILINE)
+    pattern = re.compile(r"^ *from ((?:broker_ext|storage)\S*) import (\([^)]*|.+)", re.MULTILINE)
     imports = [found for file in files for found in pattern.findall(file.read_text("utf-8"))]
     assert imports
     for module, names in imports:
         assert module in PACKAGES
-        assert set(names.split(", ")) <= set(import_module(module).__all__)
+        assert set(re.findall(r"\w+", names)) <= set(import_module(module).__all__)

@@ -88,11 +88,11 @@ const refusalOf = (error) => {
   return { refusal: error.message, needsTopic: error.needsTopic };
 };
 
-/** Trace a topic again, because its retained or delayed messages may have changed. A stored message stays the same. */
+/** Trace a topic again, because its retained or delayed messages or its commands may have changed. A stored message stays the same. */
 async function withTopicRenewed(ask, found, given) {
   const renewed = await traceFirst(ask, [found.reading], given).catch(refusalOf);
   if (found.trail.message.offset === 0) return renewed;
-  return { ...found, trail: { ...found.trail, retained: renewed.trail?.retained, delayed: renewed.trail?.delayed } };
+  return { ...found, trail: { ...found.trail, retained: renewed.trail?.retained, delayed: renewed.trail?.delayed, commands: renewed.trail?.commands } };
 }
 
 /** Return the `load` of useCurrent for one trace. It finds the message, and then follows that message while
@@ -102,12 +102,12 @@ function follower(readings, given) {
   return async (ask) => {
     if (!found) return found = await traceFirst(ask, readings, given).catch(refusalOf);
     if (isPending(found.trail)) {
-      const { message: { topic, offset }, messages, retained, delayed } = found.trail;
+      const { message: { topic, offset }, messages, retained, delayed, commands } = found.trail;
       // Each shard has its own offsets, so a trace by topic can only be repeated.
       const same = messages && !found.reading.offset ? found.reading : { topic, offset };
-      found = { ...found, trail: { retained, delayed, ...await ask("trace", { ...same, ...given }) } };
+      found = { ...found, trail: { retained, delayed, commands, ...await ask("trace", { ...same, ...given }) } };
     }
-    if (found.trail?.retained || found.trail?.delayed) found = await withTopicRenewed(ask, found, given);
+    if (found.trail?.retained || found.trail?.delayed || found.trail?.commands) found = await withTopicRenewed(ask, found, given);
     return found;
   };
 }
