@@ -1,10 +1,12 @@
 """Migrates a store between SQLite and LMDB, by copying every row."""
 
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 
 from storage.api.errors import StoreCorrupt, StoreUnusable
-from storage.disk.identity import with_new_generation
+from storage.api.generations import continuing
+from storage.disk.identity import IdentityFile, with_new_generation
 from storage.encryption.keys import Keyring
 from storage.maintenance.files import (
     Kind,
@@ -21,6 +23,7 @@ from storage.maintenance.files import (
     opened_with,
     put_in_place,
     replacing,
+    sidecar_file,
     silent,
 )
 from storage.system.paths import exists
@@ -63,6 +66,11 @@ def migrate(
         old = opened.enter_context(closing(open_database(database_file(data, source), source)))
         identity, counters = identity_of(old, data)
         minted = with_new_generation(identity)
+        original = IdentityFile(
+            database_file(data, source), sidecar_file(data, source), is_synced=True
+        )
+        if goal == data and not original.compare(identity, counters.head):
+            minted = replace(minted, generation=continuing(identity.generation))
         with closing(open_database(incoming, target, create=True)) as new:
             step("copying")
             rows = old.read(lambda txn: copy_rows(txn, new))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker_ext import CommandConflict, StoreFull
+from broker_ext import StoreFull
 from tests.broker_ext.commands.steps import after, send, status
 from tests.broker_ext.inline.programs import CLIENT_ID, add, create, idle, look, publish
 from tests.support.waiting import until
@@ -38,7 +38,7 @@ async def test_only_a_call_that_succeeds_sends_and_recalls(broker):
 
 
 @pytest.mark.parametrize("first", ["open", "finished", "in the same call"])
-async def test_reject_on_applies_to_a_conflict(broker, first):
+async def test_a_conflict_is_not_retried_until_its_id_is_forgotten(broker, first):
     def order(message):
         if first == "in the same call":
             message.send("door", "a", id="a", expiry="1h")
@@ -47,10 +47,19 @@ async def test_reject_on_applies_to_a_conflict(broker, first):
     if first != "in the same call":
         await send(broker, delay=60 if first == "open" else 0)
         await after(broker)
-    await add(broker, order, reject_on=CommandConflict)
+    await add(broker, order)
     await publish(broker, 1)
     await idle(broker)
     assert await dead_letters(broker) == 1
+
+
+async def test_an_id_in_place_of_a_key_is_logged(broker, caplog):
+    await send(broker, delay=60)
+    await add(broker, lambda message: message.cancel("a"))
+    await publish(broker, 1)
+    await idle(broker)
+    assert await status(broker) == "pending (scheduled)"
+    assert "call cancel(id=...)" in caplog.text
 
 
 ANSWERS = {
