@@ -24,6 +24,7 @@ const recalling = ({ id, device }) => ({
 
 async function recall({ id }) {
   const { recalled, command } = await change("command_recall", { id });
+  if (!command) throw new Error("The broker has forgotten the command.");
   if (!recalled) throw new Error(`The device may have the command already: it is ${stateText(command)}.`);
 }
 
