@@ -105,7 +105,7 @@ CHECKS = {
         "ParkedMessagesExpireSoon",
         "left queued|is parked|at risk: 1|nothing delivers",
     ),
-    "withheld": ("MessagesWithheld", "withheld|withholds? messages"),
+    "withheld": ("MessagesWithheld", "withheld(?!:)|withholds? messages"),
     "restarts": ("ProcessKeepsCrashing", "crashes|keeps crashing"),
     "logins": ("HealthCheckWarns", "login check has failed"),
     "topics": ("HealthCheckWarns", "access server fails"),
