@@ -242,7 +242,10 @@ class _Rules:
         subscription = self._is_subscribed(until)
         if subscription is None or any(one.begin < until for one in life.cancels):
             return inf
-        return until if subscription.qos or not time.has_trouble(life.due[0], until) else inf
+        links = self._evidence.links_in(life.command.device, life.due[0], until)
+        is_steady = all(until < one.alive for one in links)
+        takes_qos0 = is_steady and not time.has_trouble(life.due[0], until)
+        return until if subscription.qos or takes_qos0 else inf
 
     def _acknowledged(self):
         """Return when the broker has certainly stored the device's acknowledgement."""
