@@ -11,7 +11,7 @@ import pytest
 
 SEEDS = {
     "single": 400,
-    "handlers": 144,
+    "handlers": 223,
     "attached": 32,
     "crowd": 16,
     "bridge": 140,
