@@ -115,6 +115,7 @@ def serve(  # noqa: PLR0913 - each is an option
         raise typer.BadParameter(str(exc), param_hint="--bind") from exc
     wanted = configuration.serving_config(
         configuration.read_yaml(config) if config else {},
+        file=config,
         data=data,
         bind=where,
         store=store,

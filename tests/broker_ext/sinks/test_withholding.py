@@ -6,19 +6,25 @@ import shlex
 from contextlib import asynccontextmanager
 
 import pytest
+import typer
 
 from broker_ext.admin.outbox import outbox_drop, outbox_reissue, outbox_reissue_many
 from broker_ext.admin.problems import problems
+from broker_ext.config.sinks import BridgeSettings
 from broker_ext.history.renames import PROFILES_MAX
+from broker_ext.sinks import withholding
 from broker_ext.sinks.renaming import IDENTITIES
 from broker_ext.sinks.withholding import is_withheld
 from broker_ext.system.commands import COMMAND
 from storage.api import DropState
 from tests.broker_ext.admin.control_socket import command, controlled
+from tests.broker_ext.interrupted_start import crash_at_commit
 from tests.broker_ext.sinks import steps
 from tests.broker_ext.sinks.receiver import Answer, answering
-from tests.broker_ext.sinks.webhooks import bodies, hook
+from tests.broker_ext.sinks.remote import Remote
+from tests.broker_ext.sinks.webhooks import bodies, hook, with_endpoint
 from tests.support.mqtt import running
+from tests.support.ports import free_port
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.promise("P24")
@@ -191,3 +197,120 @@ async def test_many_dead_letters_are_reissued_in_the_given_order_despite_refusal
         assert refused == [(99, 404), (3, 409)]
         await steps.done(broker, 3)
         assert [one[:1] for one in bodies(new)] == [b"3", b"\0", b"1"]
+
+
+@pytest.mark.thorough
+async def test_an_undo_delivers_the_own_messages_and_withholds_those_of_the_other_account():
+    async with queued(b"1", b"2") as (broker, old, new):
+        new.default = Answer(401)
+        await broker.restart(sinks=hook(new, **WEATHER))
+        await steps.publish(broker, b"sunny", topic=b"weather/`amqtt-durable stop`")
+        (text,) = await settled(broker, 2)
+        assert "include 'alerts/a', but the sink has the filters 'weather/#'" in text
+        assert "restore the sink's former address" in text
+        old.default, refused = Answer(), len(old.requests)
+        await broker.restart(sinks=hook(old, workers=1))
+        await steps.done(broker, 2)
+        (text,) = await settled(broker, 1)
+        assert bodies(old)[refused:] == [b"1", b"2"]
+        assert "include 'weather/" in text
+        assert "the filters 'alerts/#'" in text
+        assert len(COMMAND.findall(text)) == 3
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("commit", [None, *range(1, 7)])
+async def test_a_corrected_filter_leaves_the_newest_state_on_the_hub(commit, monkeypatch):
+    """The limit pauses the sink, so that newer states wait in the outbox and in the history."""
+    monkeypatch.setattr(withholding, "REQUEUE_MAX", 1)
+
+    def uplink(port, name):
+        where = {"host": "127.0.0.1", "port": port, "outstanding": 4}
+        return {"sinks": (BridgeSettings(name="alerts", filters=(name,), **where),)}
+
+    hub, states = await Remote().start(), [b"%d" % number for number in range(10)]
+    async with running(**uplink(free_port(), "alerts/#")) as broker:
+        await steps.publish(broker, *states[:-1], retain=True)
+        await broker.restart(**uplink(hub.port, "alrets/#"), max_dead_letters=4)
+        await settled(broker, 3)
+        await broker.crash()
+        if commit:
+            await hub.stop()
+            await crash_at_commit(broker, commit, **uplink(hub.port, "alerts/#"))
+            await hub.start()
+        await broker.start(**uplink(hub.port, "alerts/#"))
+        await steps.publish(broker, states[-1], retain=True)
+        await steps.after_pauses(broker, lambda: len(hub.taken) >= len(states))
+        assert [one.payload for one in hub.taken] == states
+        assert await settled(broker, 0) == []
+    await hub.stop()
+
+
+@pytest.mark.thorough
+async def test_a_corrected_filter_after_a_new_token_sends_all_that_has_not_expired():
+    async with queued(b"order") as (broker, old, _):
+        await steps.publish(broker, b"brief", expires_ms=broker.clock.now_ms() + 60_000)
+        token = {"headers": {"Authorization": "second"}}
+        await broker.restart(sinks=hook(old, filters=("alrets/#",), **token))
+        await settled(broker, 2)
+        broker.clock.advance(ms=61_000)
+        old.default, refused = Answer(), len(old.requests)
+        await broker.restart(sinks=hook(old, **token))
+        await steps.done(broker, 1)
+        assert await settled(broker, 0) == []
+        assert bodies(old)[refused:] == [b"order"]
+        assert (await steps.backlog(broker)).expired == 1
+
+
+@pytest.mark.thorough
+async def test_a_reload_of_the_former_token_delivers_its_messages(tmp_path):
+    (token := tmp_path / "token").write_text("first")
+    files = {"header_files": {"Authorization": str(token)}}
+    async with queued(b"order") as (broker, old, _):
+        await broker.restart(sinks=hook(old, **files))
+        token.write_text("second")
+        await broker.restart(sinks=hook(old, **files, **WEATHER))
+        await settled(broker, 1)
+        old.default = Answer()
+        token.write_text("first")
+        broker.core.sinks.reload()
+        await broker.core.sinks.report_withheld()
+        await steps.after_pauses(broker, lambda: steps.sink(broker).metrics.done)
+        assert "second" not in {one.headers.get("authorization") for one in old.requests}
+
+
+@pytest.mark.thorough
+@pytest.mark.unix_socket
+@pytest.mark.parametrize("is_terminal", [False, True])
+async def test_reissuing_all_warns_of_a_former_account_s_dead_letters(
+    is_terminal, tmp_path, monkeypatch
+):
+    def decline(*_, **__):
+        raise typer.Abort
+
+    monkeypatch.setattr("broker_ext.cli.outbox.is_interactive", lambda: is_terminal)
+    monkeypatch.setattr(typer, "confirm", decline)
+    async with with_endpoint(Answer(422)) as (broker, _), answering(Answer(422)) as new:
+        await steps.publish(broker, b"order")
+        await settled(broker, 1)
+        await broker.restart(sinks=hook(new, **WEATHER))
+        await steps.publish(broker, b"sunny", topic=b"weather/1")
+        await settled(broker, 2)
+        async with controlled(broker, tmp_path):
+            done = await command(tmp_path, "outbox", "reissue", "--all", "alerts")
+        warning = done.output.splitlines()[0]
+        assert "1 message(s) of sink 'alerts' go to its present account at http://" in warning
+        assert warning.endswith("such as 'alerts/a'")
+        assert (await steps.backlog(broker)).reissued == (0 if is_terminal else 2)
+
+
+@pytest.mark.thorough
+@pytest.mark.unix_socket
+async def test_the_withheld_messages_of_a_removed_sink_are_still_listed(tmp_path):
+    async with queued(b"order") as (broker, _, new):
+        await broker.restart(sinks=hook(new, **WEATHER))
+        await settled(broker, 1)
+        await broker.restart(sinks=())
+        async with controlled(broker, tmp_path):
+            done = await command(tmp_path, "outbox", "dead-letters", "--withheld")
+        assert "alerts/a" in done.output
