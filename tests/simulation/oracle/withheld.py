@@ -33,7 +33,7 @@ def letters(evidence):
         for one in evidence.answers
         if (one.name, one.arguments.get("queue"), one.status) == ("outbox_dead_letters", QUEUE, 200)
     ]
-    return [row for rows in listings[-1:] for row in rows if row["is_withheld"]]
+    return [row for rows in listings[-1:] for row in rows if "is_withheld" in row]
 
 
 def _hooks(time, until=inf):
