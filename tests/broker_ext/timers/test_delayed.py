@@ -273,7 +273,7 @@ async def test_a_newer_message_first_publishes_the_overdue_ones(broker, newer, q
 
 
 @pytest.mark.parametrize("newer", [*NEWER, "only retained"])
-async def test_a_newer_message_ends_the_wait_even_without_a_subscriber(broker, newer):
+async def test_a_newer_message_ends_the_wait_even_without_a_subscriber(broker, newer, caplog):
     await delay(broker, "open", 10)
     await delay(broker, "waits", 10, "cmd/b")
     await restart(broker)
@@ -284,6 +284,7 @@ async def test_a_newer_message_ends_the_wait_even_without_a_subscriber(broker, n
         broker.core.router.retain(b"cmd/a", b"close", 1)
     await after(broker, 0)
     assert pending(broker) == [b"waits"]
+    assert "a newer message to 'cmd/a' ends the wait" in caplog.text
 
 
 @pytest.mark.promise("P22")

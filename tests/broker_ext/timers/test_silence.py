@@ -218,18 +218,22 @@ async def test_a_value_that_a_bridge_resends_is_no_sign_of_life(
     assert await watch.after(0) == (["active s/hall"] if is_sign else [])
 
 
-@pytest.mark.parametrize(("period_s", "events"), [(60, []), (61, ["silent s/door"])])
-async def test_a_reconnecting_bridge_swallows_no_report_of_a_short_period(period_s, events):
-    async with watching({"s/+": period_s}) as watch:
+async def test_a_value_that_may_be_resent_gives_its_source_the_grace_once():
+    async def report_after_connect():
+        client = await watch.broker.dial()
+        client.send(client.connect_packet(b"gateway", clean=True)._replace(is_bridge=True))
+        await client.next(Connack)
+        client.publish(b"s/door", b"closed", 0, retain=True)
+        await client.quiet()
+
+    async with watching({"s/+": "1m"}, will_recovery_delay_s=150) as watch:
+        await watch.report("s/other")
         seen = []
-        for _ in range(4):
-            client = await watch.broker.dial()
-            client.send(client.connect_packet(b"gateway", clean=True)._replace(is_bridge=True))
-            await client.next(Connack)
-            client.publish(b"s/door", b"closed", 0, retain=True)
-            await client.quiet()
-            seen += await watch.after(25)
-        assert seen == ["active s/door", *events]
+        for _ in range(7):
+            await report_after_connect()
+            seen.append(await watch.after(30))
+        first = [["active s/other", "active s/door"], ["silent s/other"]]
+        assert seen == [*first, [], [], [], [], ["silent s/door"]]
 
 
 @pytest.mark.parametrize("qos", [0, 1])
