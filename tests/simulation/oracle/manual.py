@@ -56,6 +56,7 @@ QOS0_YIELDS = cite("QoS 0 yields", "retention", "QoS 0 messages are dropped firs
 QOS0_NOT_QUEUED = cite(
     "QoS 0 not queued", "guarantees", "delivers QoS 0 messages only to online subscribers"
 )
+NO_BACKLOG = cite("command for QoS 0", "commands", "A subscription with QoS 0 has no backlog")
 QOS0_ABOUT_TO_BE_SENT = cite(
     "QoS 0 about to be sent",
     "guarantees",

@@ -245,6 +245,10 @@ class _Rules:
         links = self._evidence.links_in(life.command.device, life.due[0], until)
         is_steady = all(until < one.alive for one in links)
         takes_qos0 = is_steady and not time.has_trouble(life.due[0], until)
+        online = min((one.accepted for one in links), default=inf)
+        if not subscription.qos and life.due[0] < online:
+            is_pushed = self._has_plain_message(life.due[0], online)
+            takes_qos0 &= not self._evidence.grants(manual.NO_BACKLOG if is_pushed else None)
         return until if subscription.qos or takes_qos0 else inf
 
     def _acknowledged(self):
@@ -260,16 +264,16 @@ class _Rules:
         """Whether the device, a plain message or a restore may have ended the command's wait."""
         life = self._life
         begin, end = life.due[0], min(until, life.expired[1])
-        topic = topic_of(life.command.device)
+        has_link = self._evidence.links_in(life.command.device, begin, end)
         return self._time.restores_in(life.begin, until) or (
-            begin < end
-            and (
-                self._evidence.links_in(life.command.device, begin, end)
-                or any(
-                    one.topic.startswith(topic) and one.begin < end and one.end > begin
-                    for one in self._plain
-                )
-            )
+            begin < end and (has_link or self._has_plain_message(begin, end))
+        )
+
+    def _has_plain_message(self, begin, end):
+        topic = topic_of(self._life.command.device)
+        return any(
+            one.topic.startswith(topic) and one.begin < end and one.end > begin
+            for one in self._plain
         )
 
     def _of_late_cancel(self, cancel, reports):
