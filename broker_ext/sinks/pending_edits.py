@@ -7,7 +7,7 @@ the new account would get the backlog of filters that were never meant for it.
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from yaml import FullLoader
 
@@ -18,6 +18,16 @@ from storage.system.paths import is_file
 
 if TYPE_CHECKING:
     from broker_ext.sinks.destination import Destination
+
+
+class _WrittenSink(NamedTuple):
+    """A sink in the configuration file.
+
+    options: all but the filters. A renamed sink is recognized by them.
+    """
+
+    filters: set[str]
+    options: dict[object, object]
 
 
 class PendingEdits:
@@ -34,20 +44,27 @@ class PendingEdits:
         self._file = file
         self._sinks = sinks
         self._senders = senders
-        self._at_start = (self._read_filters() if sinks else None) or {}
+        self._at_start = (self._read_sinks() if sinks else None) or {}
 
     def refusals(self) -> dict[str, str]:
         """Return an error message for each sink that has new credentials and is losing a filter."""
-        if not self._at_start or (written := self._read_filters()) is None:
+        if not self._at_start or (written := self._read_sinks()) is None:
             return {}
         return {
             one.name: f"sink {one.name!r} keeps its previous credentials and certificates, because "
             f"{self._file} is invalid or no longer has all of the sink's filters: restart the "
             "broker to apply both changes together"
             for one in self._sinks
-            if self._at_start.get(one.name, set()) - written.get(one.name, set())
-            and self._has_new_account(one)
+            if self._loses_filter(one.name, written) and self._has_new_account(one)
         }
+
+    def _loses_filter(self, name: str, written: dict[str, _WrittenSink]) -> bool:
+        if (before := self._at_start.get(name)) is None:
+            return False
+        return not any(
+            before.filters <= one.filters and (other == name or one.options == before.options)
+            for other, one in written.items()
+        )
 
     def _has_new_account(self, sink: SinkSettings) -> bool:
         from broker_ext.sinks.sink import sender_of  # noqa: PLC0415 - only with sinks
@@ -57,18 +74,17 @@ class PendingEdits:
         except ValueError:  # the reload reports the unusable file
             return False
 
-    def _read_filters(self) -> dict[str, set[str]] | None:
-        """Return the filters by sink, or None without a file. An invalid file has no filters."""
+    def _read_sinks(self) -> dict[str, _WrittenSink] | None:
+        """Return the sinks by name, or None without a file. An invalid file has no sinks."""
         if self._file is None or not is_file(self._file):  # a pipe can be read only once
             return None
         sinks = None
         with suppress(ValueError):
             sinks = our_options(read_config(self._file, FullLoader, expands=False)).get("sinks")
-        filters = {}
+        found = {}
         for name, options in sinks.items() if isinstance(sinks, dict) else ():
             match options:
-                case {"filters": [*written]}:
-                    filters[str(name)] = set(map(str, written))
-                case {"filters": written}:
-                    filters[str(name)] = {str(written)}
-        return filters
+                case {"filters": filters, **others}:
+                    written = filters if isinstance(filters, list) else [filters]
+                    found[str(name)] = _WrittenSink(set(map(str, written)), others)
+        return found

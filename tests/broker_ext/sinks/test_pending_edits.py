@@ -46,7 +46,7 @@ async def test_a_reload_keeps_the_credentials_of_a_sink_that_is_losing_a_filter(
         token.write_text("globex")
         for edit in (
             lambda: write(tmp_path, kind, port, ["weather/#"]),
-            lambda: write(tmp_path, kind, port, ["orders/#"], name="other"),
+            lambda: write(tmp_path, kind, port + 1, ["orders/#"], name="other"),
             lambda: file.write_text("plugins: ["),
         ):
             edit()
@@ -56,6 +56,10 @@ async def test_a_reload_keeps_the_credentials_of_a_sink_that_is_losing_a_filter(
         write(tmp_path, kind, port, ["orders/#", "weather/#"])
         assert await failures() == []
         assert b"globex" in sink.sender.account
+        write(tmp_path, kind, port, ["orders/#"], name="renamed")
+        token.write_text("rotated")
+        assert await failures() == []
+        assert b"rotated" in sink.sender.account
         file.unlink()
         token.write_text("third")
         assert await failures() == []
