@@ -5,7 +5,7 @@ from typing import Protocol
 
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.sinks.outgoing import Outgoing
-from broker_ext.sinks.policy import SendResult
+from broker_ext.sinks.send_result import SendResult
 
 
 class Destination(Protocol):

@@ -9,8 +9,8 @@ from typing import Final
 
 from broker_ext.sinks.newest_states import NewestStates, SentState
 from broker_ext.sinks.outgoing import Outgoing
-from broker_ext.sinks.policy import SendResult
 from broker_ext.sinks.qos0_buffer import Qos0Buffer
+from broker_ext.sinks.send_result import SendResult
 from broker_ext.sinks.state_order import StateOrder, key_of
 from storage.api.errors import StoreError
 from storage.api.outbox import Failure

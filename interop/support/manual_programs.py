@@ -321,8 +321,7 @@ class WebReadings(OnPostgreSql):
     def text(self):
         self.deployment.setenv("DATABASE_URL", self.database.address)
         self.deployment.write("web_readings.acl", example("web_readings.acl"))
-        text, receipts = example("web_readings.py").split("INSERT_COMMAND = ")
-        return f"{with_model(text)}INSERT_COMMAND = {receipts}"
+        return with_model(example("web_readings.py"))
 
     def launch(self):
         return self.deployment.uvicorn()

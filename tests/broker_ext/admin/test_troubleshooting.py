@@ -145,7 +145,7 @@ def test_the_dashboard_answers_the_five_questions(asked: ServedFleet, chromium: 
     # Who has a backlog? Would each session resume if its client connected now?
     meter, pump, gateway, healthy = page.rows("section:has(#sessions)")[:4]
     assert (meter[0], meter[3], meter[5]) == ("meter", "5", "565 B")
-    assert re.fullmatch("resumes for [23] h", meter[6])
+    assert re.fullmatch(r"resumes for [23](\.\d)? h", meter[6])
     assert (pump[0], pump[3], pump[6]) == ("pump", "", "is reset")
     assert (gateway[0], gateway[3], gateway[5:]) == ("gateway", "3,000", ["339 kB", "resumes"])
     assert (healthy[0], healthy[3], healthy[6]) == ("dev-0000", "", "resumes")

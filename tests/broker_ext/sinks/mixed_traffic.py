@@ -4,8 +4,8 @@ import random
 from statistics import median
 from typing import NamedTuple
 
-from broker_ext.sinks.policy import SendResult
 from broker_ext.sinks.qos0_buffer import Qos0Message
+from broker_ext.sinks.send_result import SendResult
 from broker_ext.sinks.webhook import result_of
 from storage.api import Entry
 from tests.broker_ext.sinks.scenarios import Scenario

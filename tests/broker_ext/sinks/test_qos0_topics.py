@@ -4,9 +4,10 @@ import random
 
 import pytest
 
-from broker_ext.sinks.policy import ERRORS_BEFORE_PAUSE, SendResult
+from broker_ext.sinks.policy import ERRORS_BEFORE_PAUSE
 from broker_ext.sinks.qos0_buffer import Qos0Buffer, Qos0Message
 from broker_ext.sinks.qos0_policy import Qos0Policy
+from broker_ext.sinks.send_result import SendResult
 from broker_ext.sinks.state_order import BACKLOG_MAX
 from broker_ext.sinks.webhook import result_of
 from storage.api import Entry

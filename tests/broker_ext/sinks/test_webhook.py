@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from broker_ext.sinks.policy import SendResult
+from broker_ext.sinks.send_result import SendResult
 from broker_ext.sinks.webhook import (
     failure_of,
     json_body,
