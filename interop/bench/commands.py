@@ -20,6 +20,7 @@ from functools import partial
 from itertools import batched
 from pathlib import Path
 from typing import Any, Final
+from uuid import uuid4
 
 from broker_ext import CommandState, DurableBroker
 from broker_ext.client import Commander
@@ -37,6 +38,8 @@ FILL_WIDTH: Final = 1000
 LIVE: Final = Shape(b"live", 1, 32)
 PAUSE_S: Final = 0.005
 """Between two live messages."""
+OWN_IDS: Final = bool(os.environ.get("OWN_IDS"))
+"""The program chooses the ids of `cpu`, which the broker then has to look up."""
 TIMEOUT_S: Final = 3600.0
 GOALS: Final = {
     "cpu": {
@@ -113,7 +116,8 @@ async def _send(width: int, count: int, broker: DurableBroker, go: Go) -> float:
     """Like ``_serve``, and send commands meanwhile. A warm-up precedes the third ``go``."""
 
     async def command(device: str) -> None:
-        _check((await broker.outcome(await broker.send(device, "open", expiry="1m"))).state)
+        name = await broker.send(device, "open", expiry="1m", id=uuid4() if OWN_IDS else None)
+        _check((await broker.outcome(name)).state)
 
     async def commands(count: int) -> None:
         for _ in range(count // width):
