@@ -24,6 +24,7 @@ from uuid import uuid4
 
 from broker_ext import CommandState, DurableBroker
 from broker_ext.client import Commander
+from broker_ext.system.signals import run_loop
 from broker_ext.wire import PUBACK_HEAD, Decoder, Publish, two_bytes
 from interop.bench.brokers import STORES, free_port, rss_bytes
 from interop.bench.client import HOST, Link, Lost
@@ -38,8 +39,6 @@ FILL_WIDTH: Final = 1000
 LIVE: Final = Shape(b"live", 1, 32)
 PAUSE_S: Final = 0.005
 """Between two live messages."""
-OWN_IDS: Final = bool(os.environ.get("OWN_IDS"))
-"""The program chooses the ids of `cpu`, which the broker then has to look up."""
 TIMEOUT_S: Final = 3600.0
 GOALS: Final = {
     "cpu": {
@@ -68,7 +67,13 @@ type Program[Result] = Callable[[DurableBroker, Go], Coroutine[Any, Any, Result]
 
 def _process[Result](program: Program[Result], data: str, **options: Any) -> Process[Result]:
     def work(go: Go) -> Result:
-        return asyncio.run(program(DurableBroker(data, **options), go))
+        results: list[Result] = []
+
+        async def main() -> None:
+            results.append(await program(DurableBroker(data, **options), go))
+
+        run_loop(main())  # the event loop of `serve` and of `DurableBroker.run`
+        return results[0]
 
     return Process(work, timeout_s=TIMEOUT_S)
 
@@ -116,7 +121,7 @@ async def _send(width: int, count: int, broker: DurableBroker, go: Go) -> float:
     """Like ``_serve``, and send commands meanwhile. A warm-up precedes the third ``go``."""
 
     async def command(device: str) -> None:
-        name = await broker.send(device, "open", expiry="1m", id=uuid4() if OWN_IDS else None)
+        name = await broker.send(device, "open", expiry="1m", id=uuid4())
         _check((await broker.outcome(name)).state)
 
     async def commands(count: int) -> None:
