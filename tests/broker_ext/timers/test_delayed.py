@@ -132,7 +132,7 @@ async def test_at_a_limit_a_key_can_be_replaced_and_cancelled():
     async with running(max_delayed_messages=2, max_delayed_bytes=100) as broker:
         await delay(broker, "x", 60, key="a")
         assert not broker.core.delayed.is_full
-        with pytest.raises(StoreFull, match="max_delayed_bytes"):
+        with pytest.raises(ValueError, match="max_delayed_bytes"):
             await delay(broker, "x" * 90, 60, key="b")
         await delay(broker, "x" * 87, 60, key="b")
         assert broker.core.delayed.is_full
