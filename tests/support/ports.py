@@ -8,9 +8,9 @@ from collections import deque
 from typing import Final
 
 HOST: Final = "127.0.0.1"
-PORTS: Final = range(10_000, 20_000)
+PORTS: Final = range(10_100, 20_000)
 """These ports are below the ephemeral range. A client that dials an unused ephemeral port can
-connect to itself, and then the broker cannot bind that port."""
+connect to itself, and then the broker cannot bind that port. Browsers refuse 10080."""
 _given: deque[int] = deque(maxlen=800)
 
 
@@ -18,7 +18,8 @@ def free_port() -> int:
     """A port that nobody listens on, and that no other worker of this test run takes. A port is not
     given again within 800 calls."""
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    for port in random.SystemRandom().sample(PORTS[worker % 10 :: 10], 1000):
+    own = PORTS[worker % 10 :: 10]
+    for port in random.SystemRandom().sample(own, len(own)):
         if port in _given:
             continue
         _given.append(port)
