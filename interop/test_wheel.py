@@ -149,9 +149,12 @@ def test_the_manual_runs_from_a_wheel(tmp_path, capfd):
     where = [python, "-c", "import broker_ext; print(broker_ext.__file__)"]
     assert subprocess.check_output(where, cwd=copy, text=True).startswith(str(packages))
     check_types(python, tmp_path)
-    run = [python, "-m", "pytest", "-n0", *MANUAL_TESTS]
-    subprocess.run(run, cwd=copy, env=os.environ | {"TESTS_WHEEL": str(wheel)}, check=True)
-    for skipped in re.findall(r"^SKIPPED .*", capfd.readouterr().out, re.MULTILINE):
+    run = [python, "-m", "pytest", "-n0", "--tb=short", *MANUAL_TESTS]
+    ran = subprocess.run(run, cwd=copy, env=os.environ | {"TESTS_WHEEL": str(wheel)}, check=False)
+    output = capfd.readouterr().out
+    if ran.returncode:
+        pytest.fail(output, pytrace=False)
+    for skipped in re.findall(r"^SKIPPED .*", output, re.MULTILINE):
         warnings.warn(skipped, stacklevel=1)  # pytest hides the output of a test that passes
 
 
