@@ -6,7 +6,7 @@ import pytest
 
 from broker_ext.cluster.node_options import options_of
 from broker_ext.config.review import review_options
-from broker_ext.config.settings import read_settings
+from broker_ext.config.settings import CONFIG_FILE, read_settings
 from broker_ext.config.yaml_file import our_options, read_config
 
 SINK = "sinks: {s: {type: bridge, filters: [a], host: h, tls: %s}}"
@@ -110,4 +110,5 @@ def test_a_warning_says_how_a_small_number_was_read(start, caplog, option, read_
 
 
 def test_a_node_announces_only_its_options_to_the_cluster():
-    assert options_of(read_settings({"max_age": 7, "seal_key_file": ""})) == {"max_age_s": 7}
+    settings = read_settings({"max_age": 7, "seal_key_file": "", CONFIG_FILE: "/etc/node-a.yaml"})
+    assert options_of(settings) == {"max_age_s": 7}
