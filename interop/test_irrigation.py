@@ -128,18 +128,17 @@ def test_its_own_tests_pass_and_its_types_are_complete():
 def test_the_page_recovers_and_shows_no_old_reading_as_live(site, chromium):
     page = Page(chromium)
 
-    def shows(moisture, state):
-        rows = {row[0]: (row[1], row[3]) for row in page.rows("table")}
-        return rows == {"<b>": ("20 %", "stored"), "roses": (f"{moisture} %", state)}
-
-    def becomes_live(moisture):
-        site.measure("roses", moisture)  # a stall makes the page reconnect, and forget a reading
-        return shows(moisture, "live")
+    def shows(expected):
+        wait_until(
+            lambda: {row[0]: (row[1], row[3]) for row in page.rows("table")} == expected,
+            f"the page does not show {expected}",
+        )
 
     def recovers(moisture):
         page.shows("Connected", "#stream")
-        page.until(lambda: shows(moisture - 1, "stored"))
-        page.until(lambda: becomes_live(moisture))
+        shows({"<b>": ("20 %", "stored"), "roses": (f"{moisture - 1} %", "stored")})
+        site.measure("roses", moisture)
+        shows({"<b>": ("20 %", "stored"), "roses": (f"{moisture} %", "live")})
 
     site.measure("roses", 30, retain=True)
     chromium.get(site.url)
