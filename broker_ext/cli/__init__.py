@@ -1,6 +1,6 @@
 """The command line `amqtt-durable`.
 
-The module ``commands`` assembles all commands. `serve` runs without that module, because declaring
+The module ``application`` assembles all commands. `serve` runs without that module, because declaring
 the other commands would delay the start of the broker.
 
 Exit codes:
@@ -23,7 +23,7 @@ from broker_ext.cli.serve_command import serve
 from broker_ext.system.terminal import use_utf8_in_pipes
 
 if TYPE_CHECKING:
-    from broker_ext.cli.commands import app
+    from broker_ext.cli.application import app
 
 __all__ = ["app", "main"]
 
@@ -32,7 +32,7 @@ def __getattr__(name: str) -> object:
     """Import ``app``, which has all commands, on first use."""
     if name != "app":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from broker_ext.cli.commands import app  # noqa: PLC0415 - not for `serve`
+    from broker_ext.cli.application import app  # noqa: PLC0415 - not for `serve`
 
     return app
 
@@ -49,5 +49,5 @@ def main() -> None:
         application = new_app()
         application.command()(serve)
     else:
-        from broker_ext.cli.commands import app as application  # noqa: PLC0415 - not for `serve`
+        from broker_ext.cli.application import app as application  # noqa: PLC0415 - not for `serve`
     application(windows_expand_args=False)  # do not expand * or $ in topics and payloads

@@ -12,7 +12,7 @@ import typer
 from broker_ext.admin.client import call
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.config.data_directory import default_data
-from broker_ext.system.commands import COMMAND, command, located
+from broker_ext.system.command_lines import COMMAND, command, located
 
 if TYPE_CHECKING:
     from broker_ext.admin.responses import ParkedRow, ProblemRow, QueueRow

@@ -13,7 +13,7 @@ from typing import Final
 
 import typer
 
-from broker_ext.system.commands import COMMAND
+from broker_ext.system.command_lines import COMMAND
 
 GAP: Final = "  "
 NAME_WIDTH_MIN: Final = 16

@@ -112,8 +112,8 @@ class ReceiptPages:
         return self.size >= PAGE or is_large or not self._has_quota()
 
     def _dropped(self, name: bytes, entry: Entry, reason: str, *, in_flight: bool) -> None:
-        if (command := self._receipts.command_of(entry)) is not None:
-            self._receipts.dropped(name, command, reason, in_flight=in_flight)
+        if (summary := self._receipts.summary_of(entry)) is not None:
+            self._receipts.dropped(name, summary, reason, in_flight=in_flight)
             if reason == UNSUBSCRIBED:  # for other reasons, the list of losses has the backlog
                 self._outcomes.remember(name, entry.offset, reason)
 
@@ -167,19 +167,19 @@ class ReceiptPages:
         """Publish the receipts of one claim. Return False if the page fills up first."""
         name, owner = backlog.subscriber, (consumer_id, DROPPED_INCARNATION)
         left = {one.offset: one for one in claim.deliveries}
-        commands = await self._receipts.read(name, list(left))
+        summaries = await self._receipts.read(name, list(left))
         deletions = self._committer.deletions
         await deletions.wait()
-        for command in commands:
-            if command.offset <= deletions.through:
+        for summary in summaries:
+            if summary.offset <= deletions.through:
                 continue  # a limit has deleted and reported the message meanwhile
             if self.is_full:
                 rest = claim._replace(deliveries=tuple(left.values()))
                 self._committer.submit(Advance(*owner, claims=[rest]), ignore)
                 return False
-            self._receipts.dropped(name, command, backlog.reason, in_flight=True)
+            self._receipts.dropped(name, summary, backlog.reason, in_flight=True)
             self.size += 1
-            left.pop(command.offset, None)
+            left.pop(summary.offset, None)
         self._committer.submit(Advance(*owner, settled=[claim.number]), ignore)
         return True
 

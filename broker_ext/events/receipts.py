@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import filterfalse
 from typing import Final
 
-from broker_ext.delivery.ledger import Command
+from broker_ext.delivery.ledger import MessageSummary
 from broker_ext.events.publisher import EventPublisher, subscriber_name
 from broker_ext.history.record import FETCH_BYTES_MAX, FETCH_MAX
 from broker_ext.metrics.events import text_of
@@ -71,14 +71,14 @@ class Receipts:
         self.wants = remembered(lambda topic: bool(wanted.match(topic)))
         self._has_group = has_group
 
-    def add(self, kind: str, name: bytes, command: Command, **more: object) -> bool:
+    def add(self, kind: str, name: bytes, summary: MessageSummary, **more: object) -> bool:
         """Publish a receipt with the open batch. Returns whether anybody subscribes to it."""
-        name, correlation = subscriber_name(name), command.correlation
+        name, correlation = subscriber_name(name), summary.correlation
         fields = {
             "client_id": text_of(name) or None,
-            "topic": text_of(command.topic),
-            "publisher": text_of(command.origin),
-            "offset": command.offset or None,
+            "topic": text_of(summary.topic),
+            "publisher": text_of(summary.origin),
+            "offset": summary.offset or None,
             "correlation_data": correlation,
             **more,
         }
@@ -88,31 +88,31 @@ class Receipts:
         return self.publisher.add(kind, name, fields, properties)
 
     def dropped(
-        self, name: bytes, command: Command, reason: str, *, in_flight: bool, **more: object
+        self, name: bytes, summary: MessageSummary, reason: str, *, in_flight: bool, **more: object
     ) -> bool:
         """Publish that a subscriber will never acknowledge a message. Returns the same as ``add``.
 
         in_flight: the message may have been sent to the subscriber.
         """
         in_flight |= self.has_shards and is_shared(name)
-        in_flight |= 0 < command.offset <= self.restored_through
-        return self.add("dropped", name, command, reason=reason, in_flight=in_flight, **more)
+        in_flight |= 0 < summary.offset <= self.restored_through
+        return self.add("dropped", name, summary, reason=reason, in_flight=in_flight, **more)
 
-    def unknown(self, command: Command) -> None:
+    def unknown(self, summary: MessageSummary) -> None:
         """Publish that a message may have no subscriber on any shard."""
-        self.add("gap", b"", command, reason=SHARD_UNKNOWN, messages=1)
+        self.add("gap", b"", summary, reason=SHARD_UNKNOWN, messages=1)
 
-    def command_of(self, stored: Entry) -> Command | None:
+    def summary_of(self, stored: Entry) -> MessageSummary | None:
         """Return the receipt data of a stored message, or None if the message gets no receipts."""
         entry = plain_entry(stored)
-        return Command.of(entry) if entry.qos and self.wants(entry.topic) else None
+        return MessageSummary.of(entry) if entry.qos and self.wants(entry.topic) else None
 
-    async def read(self, name: bytes, offsets: Sequence[int]) -> list[Command]:
+    async def read(self, name: bytes, offsets: Sequence[int]) -> list[MessageSummary]:
         """Read the receipt data of a subscriber's in-flight messages. Raises StoreError.
 
         Messages that a limit has deleted are left out, because the store reports them separately.
         """
-        commands: list[Command] = []
+        summaries: list[MessageSummary] = []
         left = list(offsets)
         while left:
             try:
@@ -124,16 +124,16 @@ class Receipts:
                     self.publisher.gap(name, "damaged", 1)
                 left = list(filterfalse(error.offset.__eq__, left))
             else:
-                commands += filter(None, map(self.command_of, entries))
+                summaries += filter(None, map(self.summary_of, entries))
                 del left[: len(entries)]
-        return commands
+        return summaries
 
     def rerouted(self, message: Entry, audience: Audience) -> None:
         """Repeat the check of ``routed`` for a message whose subscription could not be saved."""
         if not self.has_shards:
             self.routed(message, audience)
         elif not granted_qos(audience):  # this shard has already reported having a subscriber
-            self.unknown(Command.of(message))
+            self.unknown(MessageSummary.of(message))
 
     def routed(self, message: Entry, audience: Audience) -> bool:
         """Publish a receipt if nobody but a sink subscribes to a message with QoS 1 or 2.
@@ -143,7 +143,9 @@ class Receipts:
         qos = granted_qos(audience)
         if qos or (audience.log and self._has_group(message.topic)):
             return False
-        if not self.dropped(b"", Command.of(message), NO_SUBSCRIBER, in_flight=qos is not None):
+        if not self.dropped(
+            b"", MessageSummary.of(message), NO_SUBSCRIBER, in_flight=qos is not None
+        ):
             return False
         self.publisher.flush()  # immediately, so that back pressure applies to the publisher
         return True

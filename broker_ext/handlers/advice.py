@@ -10,7 +10,7 @@ from broker_ext.history.program_gaps import replay_command
 from broker_ext.inline.client import InlineClient
 from broker_ext.inline.retries import queue_of
 from broker_ext.metrics.events import text_of
-from broker_ext.system.commands import command
+from broker_ext.system.command_lines import command
 from storage.api.outbox import Message
 from storage.system.timeline import iso_date
 

@@ -18,7 +18,7 @@ from broker_ext.metrics.problem_tables import (
     Recurrence,
     Streak,
 )
-from broker_ext.system.commands import command
+from broker_ext.system.command_lines import command
 from broker_ext.wire import has_control_character, is_reserved
 from broker_ext.wire.reasons import TEMPORARY_REFUSALS
 

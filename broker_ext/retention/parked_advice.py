@@ -5,7 +5,7 @@ from typing import Literal, NamedTuple
 
 from broker_ext.history.parked import parked_name
 from broker_ext.history.renames import is_spare
-from broker_ext.system.commands import command
+from broker_ext.system.command_lines import command
 from storage.api import Snapshot
 
 

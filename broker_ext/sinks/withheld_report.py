@@ -11,7 +11,7 @@ from broker_ext.metrics.problem_kinds import ProblemKind
 from broker_ext.metrics.problems import ClientProblems
 from broker_ext.outbox.letter_counts import LetterCount, LetterCounts
 from broker_ext.sinks.withholding import AccountTopics, Withholding, is_withheld, requeue_wanted
-from broker_ext.system.commands import command
+from broker_ext.system.command_lines import command
 from storage.api.errors import StoreError
 from storage.api.outbox import Message
 from storage.commit.committer import Committer

@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from broker_ext.system.commands import located
+from broker_ext.system.command_lines import located
 
 _directories: Final[list[Path]] = []
 """The data directory of each broker of this process."""

@@ -38,7 +38,7 @@ PRELOADED: Final = [
     "amqtt.broker",
     "aiosqlite",
     "broker_ext.admin.client",
-    "broker_ext.cli.commands",
+    "broker_ext.cli.application",
     "broker_ext.cli.maintenance",
     "broker_ext.cli.running",
     "broker_ext.plugin.plugin",

@@ -30,7 +30,7 @@ export const html = (...parts) => shown(template(...parts));
 
 // Backticks within a word, such as a topic, are not markup. A command may have quoted names.
 const COMMAND = /(^|[ (])`([a-z][\w .:='$/-]*|amqtt-durable (?:[\w .:=@%+,/-]|'[^']*'|"'")+)`(?=$|[ .,;:)])/g;
-const NEEDS_DATA = /^amqtt-durable (?!(docs|keygen|passwd|serve)\b|.* --data )/; // as in system/commands.py
+const NEEDS_DATA = /^amqtt-durable (?!(docs|keygen|passwd|serve)\b|.* --data )/; // as in system/command_lines.py
 
 let dataOption = "";
 

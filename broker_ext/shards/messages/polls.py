@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 
 from broker_ext.broker import Broker
-from broker_ext.delivery.ledger import Command
+from broker_ext.delivery.ledger import MessageSummary
 from broker_ext.events.receipts import NO_SUBSCRIBER, granted_qos
 from broker_ext.shards.log.records import (
     ONLY_RETAINED,
@@ -49,7 +49,7 @@ class _Poll(msgspec.Struct, array_like=True, gc=False):
     log_id: the log that contains the polled record.
     number: the number of that record.
     awaited: a bit for each shard that has not answered.
-    commands: topic, origin and Correlation Data of each message for which no QoS 1 or 2 subscriber
+    summaries: topic, origin and Correlation Data of each message for which no QoS 1 or 2 subscriber
         is known yet, by index in the record.
     sent: the indexes of the messages that a subscriber has received with QoS 0.
     """
@@ -57,21 +57,21 @@ class _Poll(msgspec.Struct, array_like=True, gc=False):
     log_id: bytes
     number: int
     awaited: int
-    commands: dict[int, tuple[bytes, bytes, bytes | None]]
+    summaries: dict[int, tuple[bytes, bytes, bytes | None]]
     sent: set[int] = set()
 
     @property
     def size(self) -> int:
         return sum(
             len(topic) + len(origin) + len(correlation or b"") + MESSAGE_BYTES
-            for topic, origin, correlation in self.commands.values()
+            for topic, origin, correlation in self.summaries.values()
         )
 
     def note(self, subscribers: dict[int, int]) -> None:
         """Apply one shard's answer, which is the highest granted QoS by message index."""
         for place, qos in subscribers.items():
             if qos:
-                self.commands.pop(place, None)
+                self.summaries.pop(place, None)
             else:
                 self.sent.add(place)
 
@@ -199,15 +199,15 @@ class Polls:
     # -------------------------------------------------------------------------- open polls
 
     def _begin(self, number: int, contents: RecordContents) -> None:
-        commands = {}
+        summaries = {}
         for place in contents.polled:
             topic, _, _, origin, _, properties = contents.messages[place]
             if not self._table.matching(topic):  # else a group subscribes to the topic
-                command = Command.of(Entry(0, topic, b"", 1, properties=properties))
-                commands[place] = topic, origin, command.correlation
-        if not commands:
+                summary = MessageSummary.of(Entry(0, topic, b"", 1, properties=properties))
+                summaries[place] = topic, origin, summary.correlation
+        if not summaries:
             return
-        poll = _Poll(self._codec.log_id, number, sum(1 << n for n in self._awaiting), commands)
+        poll = _Poll(self._codec.log_id, number, sum(1 << n for n in self._awaiting), summaries)
         self._add(poll)
         self._note(poll, self._subscribers(contents))
         while self._bytes > OPEN_BYTES_MAX:
@@ -243,7 +243,7 @@ class Polls:
         self._end_if_answered(poll)
 
     def _end_if_answered(self, poll: _Poll) -> None:
-        if not (poll.commands and poll.awaited & ~self._given_up):
+        if not (poll.summaries and poll.awaited & ~self._given_up):
             self._end(poll)
 
     def _end(self, poll: _Poll) -> None:
@@ -257,12 +257,12 @@ class Polls:
     def _publish(self, poll: _Poll, *, is_known: bool) -> None:
         if self._receipts is None:
             return
-        for place, fields in poll.commands.items():
-            command = Command(0, *fields, expires_ms=0)
+        for place, fields in poll.summaries.items():
+            summary = MessageSummary(0, *fields, expires_ms=0)
             if is_known:
-                self._receipts.dropped(b"", command, NO_SUBSCRIBER, in_flight=place in poll.sent)
+                self._receipts.dropped(b"", summary, NO_SUBSCRIBER, in_flight=place in poll.sent)
             else:
-                self._receipts.unknown(command)
+                self._receipts.unknown(summary)
 
     def _save(self, number: int) -> None:
         self._changed.add(number)

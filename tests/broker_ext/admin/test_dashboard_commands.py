@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from broker_ext import DurableBroker
-from broker_ext.system.commands import COMMAND, located
+from broker_ext.system.command_lines import COMMAND, located
 from broker_ext.testing import BackgroundBroker
 from tests.broker_ext.admin.dashboard import Page, link_to
 from tests.support.device import Device

@@ -9,7 +9,7 @@ from broker_ext.admin.errors import OperationRefused
 from broker_ext.admin.outbox import outbox_backlog, outbox_reissue
 from broker_ext.admin.parked import outbox_discard, outbox_parked
 from broker_ext.config.bridges import bridges_settings
-from broker_ext.system.commands import COMMAND
+from broker_ext.system.command_lines import COMMAND
 from storage.api import Advance, Entry
 from storage.api.outbox import SESSIONS, DeadLetter, Failure, State
 from tests.broker_ext.admin.control_socket import command, controlled

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from broker_ext import DurableBroker
 from broker_ext.admin.client import call
 from broker_ext.cli import app
-from broker_ext.system.commands import COMMAND
+from broker_ext.system.command_lines import COMMAND
 
 pytestmark = [pytest.mark.unix_socket, pytest.mark.thorough]
 

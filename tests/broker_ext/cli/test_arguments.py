@@ -49,7 +49,7 @@ def test_serve_loads_no_other_command_and_enables_the_collector(tmp_path: Path) 
     command = [sys.executable, "-c", program, "serve", "--check-config", "--data", str(tmp_path)]
     printed = subprocess.check_output(command, text=True).split()
     assert "collects=True" in printed
-    assert "broker_ext.cli.commands" not in printed
+    assert "broker_ext.cli.application" not in printed
 
 
 def test_help_has_every_command_under_one_heading() -> None:

@@ -6,7 +6,7 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from broker_ext.cli.commands import app
+from broker_ext.cli.application import app
 from tests.support.amqtt_broker import DURABLE
 
 pytestmark = pytest.mark.thorough

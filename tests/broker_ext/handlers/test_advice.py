@@ -16,7 +16,7 @@ from broker_ext.handlers.advice import SEARCHING
 from broker_ext.history import reader
 from broker_ext.history.program_gaps import NEW_STORE, ProgramGap
 from broker_ext.inline import replay
-from broker_ext.system.commands import COMMAND
+from broker_ext.system.command_lines import COMMAND
 from storage.api.errors import StoreUnavailable
 from storage.system.timeline import iso_date
 from tests.broker_ext.access.deployment import deployed, write

@@ -15,7 +15,7 @@ from broker_ext.history.renames import PROFILES_MAX
 from broker_ext.sinks import withholding
 from broker_ext.sinks.renaming import IDENTITIES
 from broker_ext.sinks.withholding import is_withheld
-from broker_ext.system.commands import COMMAND
+from broker_ext.system.command_lines import COMMAND
 from storage.api import DropState
 from tests.broker_ext.admin.control_socket import command, controlled
 from tests.broker_ext.interrupted_start import crash_at_commit
