@@ -1,7 +1,7 @@
 """The command line `amqtt-durable`.
 
-The module ``application`` assembles all commands. `serve` runs without that module, because declaring
-the other commands would delay the start of the broker.
+The module ``application`` assembles all commands. `serve` runs without that module, because
+declaring the other commands would delay the start of the broker.
 
 Exit codes:
 

@@ -247,7 +247,7 @@ async def test_rekey_applies_unsent_answers_to_receipt_polls(tmp_path, data):
     await command("rekey", "--data", data, "--key-file", keys)
     async with opened(data / "shard-0", keys) as (store, _):
         poll = await POLLS.read(store, POLLS.prefix + b"7")
-    assert (poll.awaited, poll.commands) == (0, {1: commands[1]})
+    assert (poll.awaited, poll.summaries) == (0, {1: commands[1]})
 
 
 async def test_check_names_and_repairs_the_damaged_shard(data):
