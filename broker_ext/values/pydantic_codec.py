@@ -84,7 +84,7 @@ def writer_of(
         if not is_model(part):
             _check_defaults(part)
     schema = _changed(schema, partial(_for_writing, by_value))
-    to_json = _serializer(SchemaSerializer(schema), schema)
+    to_json = _serializer(kind, SchemaSerializer(schema), schema)
 
     def write(value: object) -> bytes:
         errors: list[Exception] = []
@@ -102,29 +102,36 @@ def model_writer_of(kind: Any, convert: Callable[[Any], object]) -> Callable[[ob
     convert: replaces a value that pydantic does not know.
     """
     schema = dict(kind.__pydantic_core_schema__)  # this builds a model that has ``defer_build``
-    to_json = _serializer(kind.__pydantic_serializer__, schema)
+    to_json = _serializer(kind, kind.__pydantic_serializer__, schema)
     return partial(to_json, fallback=convert)
 
 
-def _serializer(default: SchemaSerializer, schema: Any) -> Callable[..., bytes]:
+def _serializer(kind: type, default: SchemaSerializer, schema: Any) -> Callable[..., bytes]:
     """Return a ``to_json`` that uses the aliases of each class without serialize_by_alias=False.
 
     pydantic's own default is the opposite, and its argument ``by_alias`` overrides all classes.
     It never warns, because a warning would print the value of a field that has the wrong type.
     """
-    configs: list[_Node] = []
+    configs: list[tuple[object, Any]] = []
 
     def by_alias(node: _Node, _: _Node) -> _Node:
         if node["type"] not in {"model", "dataclass", "typed-dict"}:
             return node
-        configs.append({"serialize_by_alias": True} | node.get("config", {}))
-        return node | {"config": configs[-1]}
+        config = {"serialize_by_alias": True} | node.get("config", {})
+        configs.append((node.get("cls"), config))
+        return node | {"config": config}
 
     schema = _changed(schema, by_alias, enters_models=True)
-    if all(one["serialize_by_alias"] for one in configs):
+    if all(one["serialize_by_alias"] for _, one in configs):
         return partial(default.to_json, by_alias=True, warnings=False)
-    config: Any = configs[-1]  # the outermost
-    return partial(SchemaSerializer(schema, config, _use_prebuilt=False).to_json, warnings=False)
+    try:
+        serializer = SchemaSerializer(schema, dict(configs).get(kind), _use_prebuilt=False)
+    except TypeError:
+        raise TypeError(
+            f"{kind.__qualname__} uses serialize_by_alias=False, which cannot be sent with "
+            f"pydantic {pydantic.VERSION}: install the newest pydantic, or remove that setting"
+        ) from None
+    return partial(serializer.to_json, warnings=False)
 
 
 def _declares_writing(schema: Any) -> bool:

@@ -14,7 +14,7 @@ import pydantic
 import pytest
 from pydantic.alias_generators import to_camel
 
-from broker_ext.values import codecs, type_parts
+from broker_ext.values import codecs, pydantic_codec, type_parts
 from broker_ext.values.decoders import decoder_of
 from broker_ext.values.payloads import encode_payload
 
@@ -183,6 +183,36 @@ def test_each_class_may_decline_its_aliases(declines, is_model):
     inner = made("inner")
     value = made("outer", part=inner)(part=inner(inner=1), outer=2)
     assert sent(value) == {"part": {key("inner"): 1}, key("outer"): 2}
+
+
+@pytest.mark.parametrize("keys", [("schema", "definitions"), ("definitions", "schema")])
+def test_the_outermost_model_spells_untyped_values_in_every_process(monkeypatch, keys):
+    """The order of a set's keys differs between processes."""
+
+    class Ordered(frozenset):
+        def intersection(self, node):
+            return sorted(frozenset.intersection(self, node), key=lambda key: key == keys[1])
+
+    monkeypatch.setattr(pydantic_codec, "_INNER_NODES", Ordered(pydantic_codec._INNER_NODES))
+
+    class Valve(pydantic.BaseModel):
+        percent: int = 40
+
+    class Plan(pydantic.BaseModel, serialize_by_alias=False, ser_json_timedelta="float"):
+        inlet: Valve = Valve()
+        outlet: Valve = Valve()
+        extras: dict
+
+    assert sent(Plan(extras={"pause": timedelta(seconds=90)}))["extras"] == {"pause": 90}
+
+
+def test_a_pydantic_that_cannot_decline_aliases_is_named(monkeypatch):
+    class Dimmer(pydantic.BaseModel, serialize_by_alias=False):
+        level: int = 4
+
+    monkeypatch.setattr(pydantic_codec, "SchemaSerializer", lambda schema, config: (schema, config))
+    with pytest.raises(TypeError, match=r"Dimmer uses serialize_by_alias=False.* with pydantic 2"):
+        sent(Dimmer())
 
 
 def test_a_model_that_is_not_built_yet_is_published():
