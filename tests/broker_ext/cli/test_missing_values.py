@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
+from typer.core import TyperOption
 from typer.main import get_command
 from typer.testing import CliRunner
 
@@ -387,6 +388,27 @@ def test_an_option_does_not_take_the_next_option_as_its_value(use, tmp_path, mon
             done = CliRunner().invoke(app, [*use.name.split(), key, following])
             assert done.exit_code == 2
             assert f"{key} has no value" in done.stderr
+
+
+def options_with_one_value(command, words=()):
+    for name, inner in getattr(command, "commands", {}).items():
+        yield from options_with_one_value(inner, (*words, name))
+    for one in command.params if words else ():
+        if isinstance(one, TyperOption) and not (one.is_flag or one.count or one.multiple):
+            yield words, one.opts
+
+
+def test_no_command_ignores_a_repeated_option(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    found = list(options_with_one_value(get_command(app)))
+    assert (("outbox", "purge"), ["--queue"]) in found
+    for words, spellings in found:
+        first, last = spellings[0], spellings[-1]
+        joined = f"{last}=b" if last.startswith("--") else f"{last}b"
+        for second in ([last, "b"], [joined]):
+            done = CliRunner().invoke(app, [*words, first, "a", *second])
+            assert done.exit_code == 2
+            assert f"{first} is given more than once" in done.stderr
 
 
 @pytest.mark.unix_socket
