@@ -19,6 +19,7 @@ from pathlib import Path
 
 import paho.mqtt.client as mqtt
 import pytest
+from paho.mqtt.publish import single
 
 from broker_ext import wire
 from broker_ext.client import AsyncCommander, Commander, JournalError, Refused, command_protocol
@@ -75,6 +76,20 @@ def test_a_delivery_to_a_wildcard_subscriber_does_not_count_as_delivered_to_the_
                 commander.outcome(command_id, 0)
         with running([device]):
             assert outcome(commander, queued) == "delivered"
+
+
+def test_another_subscriber_s_reply_does_not_count_as_delivered_to_the_device(port):
+    with broker(port), Commander("j.db", port=port, replies="replies/#") as commander:
+        device = subscribe_and_leave(port, 1)
+        with logger(port):
+            commander.send("dev-1", "open", id="a", response_topic="replies/dev-1/a")
+            assert outcome(commander, commander.send("logger", "")) == "delivered"
+        single("replies/dev-1/a", "opened", qos=1, hostname="127.0.0.1", port=port)
+        assert commander.reply("a", TIMEOUT_S) == b"opened"
+        assert commander.status("a").state == "pending"
+        with running([device]):
+            assert outcome(commander, "a") == "delivered"
+        assert commander.status("a").reply == b"opened"
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
