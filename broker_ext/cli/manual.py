@@ -45,6 +45,7 @@ SECTIONS: Final = {
     ),
     "Run and grow": (
         "attach",
+        "remote",
         "tls",
         "proxies",
         "encryption",
