@@ -174,6 +174,8 @@ def test_docs_prints_a_page() -> None:
         ("silence", "silence"),
         ("recall", "commands"),
         ("rpc", "commands"),
+        ("tasmota", "commands"),
+        ("Tasmota", "commands"),
     ],
 )
 def test_docs_finds_a_page_by_its_usual_name(name, page):

@@ -114,6 +114,7 @@ ALIASES: Final = {
     "sqlalchemy": "irrigation",
     "sse": "irrigation",
     "systemd": "production",
+    "tasmota": "commands",
     "timer": "delayed",
     "timers": "delayed",
 }
