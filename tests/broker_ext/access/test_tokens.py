@@ -313,6 +313,7 @@ def test_a_key_file_that_cannot_be_used_says_why():
         (jwt.algorithms.ECAlgorithm.to_jwk(key("ES256")).encode(), "private key"),
         (pem("ES256") + public_pem(ec.generate_private_key(ec.SECP224R1())), "key 2 in it is not"),
         (public_pem(rsa.generate_private_key(65_537, 1024)), "2048 bits"),  # noqa: S505
+        (json.dumps(jwk("EdDSA") | {"alg": "Ed25519"}).encode(), '"alg": "EdDSA"'),
         (pem("ES256").replace(b"MF", b"", 1), "cannot be read"),
         (pem("ES256") * (signing_keys.KEYS_MAX + 1), "more than"),
     ]:
