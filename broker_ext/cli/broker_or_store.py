@@ -35,6 +35,11 @@ class BrokerOrStore:
         if self._offline is not None:
             self._offline.close()
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether an operation has found no running broker."""
+        return self._offline is not None
+
     def ask(self, name: str, **arguments: Any) -> Any:
         """Carry out one operation. Raises CannotOperate."""
         if self._offline is None:

@@ -109,7 +109,16 @@ COMMANDS = [
     Use("outbox drop", {"ID": "1", **LIVE}, {"letter 1"}),
     Use("outbox drop --all-topics", {"ID": "2", "--since": "2000-01-01", **LIVE}, LETTERS),
     Use("outbox reissue", {"ID": "1", **LIVE}, {"letter 1"}),
-    Use("outbox reissue", {"--all": "erp", **LIVE}, LETTERS),
+    *(Use(f"outbox {name}", {"--all": "erp", **LIVE}, LETTERS) for name in ("reissue", "drop")),
+    *(
+        Use(
+            f"outbox {name}",
+            {"--all": "erp", "--search": "no such text", **LIVE},
+            set(),
+            {("--search", MISSING): LETTERS},
+        )
+        for name in ("reissue", "drop")
+    ),
     *(Use(f"outbox {name}", {"--withheld": "erp", **LIVE}, set()) for name in ("reissue", "drop")),
     Use(
         "outbox purge",

@@ -4,11 +4,16 @@ rule's property test."""
 import asyncio
 import shlex
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
-import typer
 
-from broker_ext.admin.outbox import outbox_drop, outbox_reissue, outbox_reissue_many
+from broker_ext.admin.outbox import (
+    outbox_dead_letters,
+    outbox_drop,
+    outbox_reissue,
+    outbox_reissue_many,
+)
 from broker_ext.admin.problems import problems
 from broker_ext.config.sinks import BridgeSettings
 from broker_ext.history.renames import PROFILES_MAX
@@ -281,15 +286,7 @@ async def test_a_reload_of_the_former_token_delivers_its_messages(tmp_path):
 
 @pytest.mark.thorough
 @pytest.mark.unix_socket
-@pytest.mark.parametrize("is_terminal", [False, True])
-async def test_reissuing_all_warns_of_a_former_account_s_dead_letters(
-    is_terminal, tmp_path, monkeypatch
-):
-    def decline(*_, **__):
-        raise typer.Abort
-
-    monkeypatch.setattr("broker_ext.cli.outbox.is_interactive", lambda: is_terminal)
-    monkeypatch.setattr(typer, "confirm", decline)
+async def test_reissuing_all_skips_a_former_account_s_dead_letters_and_prints_the_cure(tmp_path):
     async with with_endpoint(Answer(422)) as (broker, _), answering(Answer(422)) as new:
         await steps.publish(broker, b"order")
         await settled(broker, 1)
@@ -298,10 +295,31 @@ async def test_reissuing_all_warns_of_a_former_account_s_dead_letters(
         await settled(broker, 2)
         async with controlled(broker, tmp_path):
             done = await command(tmp_path, "outbox", "reissue", "--all", "alerts")
-        warning = done.output.splitlines()[0]
+            await steps.done(broker, 1)
+            assert (done.exit_code, bodies(new)) == (0, [b"sunny", b"sunny"])
+            assert "skipped 1 message(s), because the sink's present account" in done.output
+            warning = (await follow(tmp_path, done.output, "reissue")).splitlines()[0]
         assert "1 message(s) of sink 'alerts' go to its present account at http://" in warning
         assert warning.endswith("such as 'alerts/a'")
-        assert (await steps.backlog(broker)).reissued == (0 if is_terminal else 2)
+        await steps.done(broker, 2)
+        assert bodies(new)[-1] == b"order"
+
+
+async def test_the_api_reissues_many_foreign_messages_only_on_request():
+    async with queued(b"order") as (broker, _, new):
+        await broker.restart(sinks=hook(new, **WEATHER))
+        new.answers.append(Answer(422))
+        await steps.publish(broker, b"bad", topic=b"weather/1")
+        await settled(broker, 2)
+        page = await outbox_dead_letters(broker.core, queue="alerts", withheld=True, limit=1)
+        (letter,) = page["dead_letters"]
+        assert (letter["topic"], page["next"]) == ("alerts/a", "")
+        reissue = partial(outbox_reissue_many, broker.core, message_ids=(letter["id"],), actor="a")
+        (refusal,) = (await reissue())["refused"]
+        assert (refusal["code"], refusal["skipped"]) == (412, "foreign")
+        assert (await reissue(foreign=True))["refused"] == []
+        await steps.done(broker, 1)
+        assert bodies(new) == [b"bad", b"order"]
 
 
 @pytest.mark.thorough
