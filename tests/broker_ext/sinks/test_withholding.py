@@ -63,7 +63,7 @@ async def settled(broker, dead):
 
 async def follow(folder, text, verb):
     (line,) = (one for one in COMMAND.findall(text) if f" {verb} " in one)
-    done = await command(folder, *shlex.split(line)[1:])
+    done = await command(folder, *shlex.split(line.partition(" --data ")[0])[1:])
     assert done.exit_code == 0, done.output
     return done.output
 
@@ -196,7 +196,9 @@ async def test_many_dead_letters_are_reissued_in_the_given_order_despite_refusal
     async with queued(b"1", bytes(4 << 20), b"3") as (broker, _, new):
         await broker.restart(sinks=hook(new, workers=1, **WEATHER))
         await settled(broker, 3)
-        result = await outbox_reissue_many(broker.core, message_ids=(3, 99, 2, 3, 1), actor="ann")
+        result = await outbox_reissue_many(
+            broker.core, message_ids=(3, 99, 2, 3, 1), actor="ann", foreign=True
+        )
         assert [one["message_id"] for one in result["reissued"]] == [3, 2, 1]
         refused = [(one["message_id"], one["code"]) for one in result["refused"]]
         assert refused == [(99, 404), (3, 409)]
