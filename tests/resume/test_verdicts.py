@@ -188,6 +188,7 @@ def test_an_older_copy_of_the_data_is_another_generation(
         s.stop().restore(copy)
         s.start()
         assert s.logged("new database generation", "restored from a backup") == 1
+        assert s.logged("identity file", ".identity.json") == 1
         assert newcomer.connect().session_present is False  # the copy lacks this session
         assert device.connect().session_present is (choice == "resume")
         assert device.texts(5 if choice == "resume" else 0) == (

@@ -48,6 +48,16 @@ async def test_a_restore_replaces_a_store_that_began_as_a_copied_backup(tmp_path
     assert done.exit_code == 0, done.output
 
 
+async def test_a_backup_names_what_an_interrupted_backup_has_left(tmp_path, data):
+    for name in ("monday", "tuesday"):
+        (tmp_path / f".{name}.incoming").mkdir()
+    done = await command(data, "backup", str(tmp_path / "tuesday"))
+    assert done.exit_code == 0
+    assert ".monday.incoming is an unfinished backup" in done.stdout
+    assert ".tuesday.incoming" not in done.stdout
+    assert (tmp_path / ".monday.incoming").exists()
+
+
 async def test_a_migration_says_what_the_new_generation_costs(data):
     done = await command(data, "migrate", "--from", "sqlite", "--to", "lmdb")
     assert (done.exit_code, "on_generation_change: reset" in done.stdout) == (0, True)

@@ -15,6 +15,7 @@ from storage.maintenance.backup import back_up
 from storage.maintenance.files import database_file
 from storage.maintenance.repair import repair
 from storage.rows.meta import read_counters
+from tests.broker_ext.admin.control_socket import command
 from tests.broker_ext.events.backend import OPTIONS, heard, listen, send
 from tests.storage.harness import OnDisk
 from tests.support.mqtt import running
@@ -246,3 +247,11 @@ async def test_the_reset_event_and_receipts_do_not_wait_for_the_device(tmp_path)
             ("dropped", b"before"),
             ("dropped", b"after"),
         ]
+
+
+async def test_a_failed_backup_says_how_to_copy_the_damaged_store(tmp_path):
+    async with damaged(tmp_path) as broker:
+        arguments = (broker.store.inner.directory, "backup", str(tmp_path / "backup"))
+        failed = await command(*arguments)
+        assert (failed.exit_code, "`backup --no-check`" in failed.stderr) == (1, True)
+        assert (await command(*arguments, "--no-check")).exit_code == 0
