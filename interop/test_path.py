@@ -1,4 +1,4 @@
-"""Follows the manual from the tutorial to an attached program, with every block as printed.
+"""Follows the manual from the tutorial to a program on another host, with every block as printed.
 
 Only addresses, directories, the number of workers and the operating system user are replaced.
 `systemctl` does nothing: the test starts the commands of the units itself.
@@ -13,7 +13,7 @@ import sqlite3
 import subprocess
 import sys
 import time
-from contextlib import closing, contextmanager
+from contextlib import chdir, closing, contextmanager
 from pathlib import Path
 from uuid import uuid4
 
@@ -21,7 +21,7 @@ import pytest
 
 from broker_ext.cli.manual import PATH
 from interop.support.terminals import Terminals
-from tests.broker_ext.access.deployment import program
+from tests.broker_ext.access.deployment import printed, program
 from tests.support.device import Device
 from tests.support.manual import PAGES
 from tests.support.ports import free_port, is_listening
@@ -39,7 +39,7 @@ class Reader:
     def __init__(self, root, terminals):
         self.compared = 0
         self._terminals = terminals
-        self._printed = ""
+        self.printed = ""
         self._device = self._door = None
         self._replacements = {
             "/etc/": f"{root}/etc/",
@@ -56,6 +56,7 @@ class Reader:
             "1883": str(terminals.port),
             "8883": str(free_port()),
             "8000": str(free_port()),
+            "8443": str(free_port()),
             "8080": "0",
             "--workers 4": "--workers 2",
             'admin="on"': f'bind="127.0.0.1:{terminals.port}", admin={{"bind": "127.0.0.1:0"}}',
@@ -90,7 +91,7 @@ class Reader:
             self._door = self._terminals.start(commands, subprocess.PIPE)
             assert self._door.stdout.readline() == "subscribed\n"
         else:
-            self._printed = self._terminals.type(commands)
+            self.printed = self._terminals.type(commands)
 
     def _compare(self, block):
         expected = re.compile(".*".join(map(re.escape, re.split(r" ?\.\.\.\s", block))), re.DOTALL)
@@ -101,8 +102,8 @@ class Reader:
             finally:
                 self._device.terminate()
                 self._device.wait()
-                self._device, self._printed = None, Path("output").read_text()
-        assert expected.fullmatch(self._printed), self._printed
+                self._device, self.printed = None, Path("output").read_text()
+        assert expected.fullmatch(self.printed), self.printed
         self.compared += 1
 
 
@@ -112,7 +113,8 @@ def save(block, file, how, line):
         Path(file).write_text(block)
         return
     text, new = Path(file).read_text(), block.partition("\n")[2]
-    (old,) = re.findall(rf"(?m)^ *{re.escape(line)}\b.*\n", text)
+    arguments = r"(?:\(\n(?: .*\n)+\))?" if how == "in place of" else ""
+    (old,) = re.findall(rf"(?m)^ *{re.escape(line)}\b{arguments}.*\n", text)
     changed = {"above": new + old, "under": old + new, "in place of": new}[how]
     Path(file).write_text(text.replace(old, changed))
 
@@ -171,15 +173,21 @@ def schedule_backups(reader):
     assert run("restore", str(newest / "store"), "--data", "restored").code == 0
 
 
-def attach_and_move_back(reader):
-    """Follow the page `attach`. The device does not reconnect by itself."""
-    page = (PAGES / "attach.md").read_text()
-    _, move_out, deploy, workers, script, *_, move_back = page.split("\n## ")
+def kitchen_device(reader):
+    """The device of the page `production`, which does not reconnect by itself."""
     passwords = dict(line.split(":", 1) for line in Path("credentials").read_text().split())
     kitchen = Device(int(reader.localized("8883")), "kitchen")
     kitchen.paho.username_pw_set("kitchen", passwords["kitchen"])
     kitchen.paho.tls_set("ca.crt")
     kitchen.paho.tls_insecure_set(True)  # the certificate names the host, and not its address
+    return kitchen
+
+
+def attach_and_move_back(reader):
+    """Follow the page `attach`."""
+    page = (PAGES / "attach.md").read_text()
+    _, move_out, deploy, workers, script, *_, move_back = page.split("\n## ")
+    kitchen = kitchen_device(reader)
 
     reader.follow(move_out)
     with service(reader, "amqtt-durable"), kitchen:
@@ -240,3 +248,66 @@ def test_one_program_grows_from_the_tutorial_to_the_unit(terminals, tmp_path, mo
     stored = readings(tmp_path / "var/lib/backend/readings.db")
     assert stored == [("kitchen", value) for value in (18.5, 1, 22, 3)]
     assert reader.compared == 10
+
+
+@contextmanager
+def program_on_its_host(reader, terminals, page):
+    """Run the commands of a part of the page `remote`, in the folder of the other host."""
+    (commands,) = re.findall(r"(?s)```sh\n(.*?)```", reader.localized(page))
+    with chdir("../other"), Path("log").open("w") as log:
+        process = terminals.start(f"{commands.rstrip()} 2>&1", log)
+    try:
+        yield
+    finally:
+        process.terminate()
+        code = process.wait(START_S)
+        print(Path("../other/log").read_text())
+    assert code == 0
+
+
+@pytest.mark.unix_socket
+def test_an_attached_program_moves_to_another_host(terminals, tmp_path, monkeypatch):
+    program("openssl")
+    server, other = tmp_path / "server", tmp_path / "other"
+    for folder in (server, other, tmp_path / "etc/systemd/system", tmp_path / "opt/amqtt-durable"):
+        folder.mkdir(parents=True)
+    production, attach, remote = (
+        (PAGES / f"{page}.md").read_text() for page in ("production", "attach", "remote")
+    )
+    _, accept, give_url, start, replicas, rotation, *_ = remote.split("\n## ")
+    add_token, remove_token = rotation.split("Give the programs")
+    tokens = tmp_path / "var/lib/amqtt-durable/attach.token"
+    reader = Reader(tmp_path, terminals)
+
+    monkeypatch.chdir(server)
+    Path("backend.py").write_text(printed("embedding", "backend.py"))
+    Path("acl").write_text(printed("acl", "acl"))
+    reader.follow(production.split("## 4. ")[0].partition("# Create the environment")[2])
+    reader.follow(attach.split("\n## ")[1])
+    kitchen = kitchen_device(reader)
+    with service(reader, "amqtt-durable"), service(reader, "backend"), kitchen:
+        kitchen.subscribe("cmd/kitchen").deliver("sensors/kitchen", 1)
+        assert kitchen.take(1) == [b"on"]
+        kitchen.settle()
+
+    reader.follow(accept)
+    reader.follow(give_url)
+    with service(reader, "amqtt-durable"), kitchen:
+        kitchen.deliver("sensors/kitchen", 22)
+        for file in ("backend.py", "ca.crt", tokens, tmp_path / "var/lib/backend/readings.db"):
+            shutil.copy(file, other)
+        with program_on_its_host(reader, terminals, start):
+            assert kitchen.take(1) == [b"off"]
+            reader.follow(add_token)
+            reader.follow(replicas)
+            assert f" on {socket.gethostname()}" in reader.printed
+            _, new_token = tokens.read_text().split()
+            (other / "attach.token").write_text(new_token)
+            reader.follow(remove_token)
+            assert tokens.read_text().split() == [new_token]
+            kitchen.deliver("sensors/kitchen", 3)
+            assert kitchen.take(1) == [b"on"]
+    assert readings(other / "readings.db") == [("kitchen", value) for value in (1, 22, 3)]
+    assert reader.localized("attached to https://mqtt.example.com:8443") in (
+        (other / "log").read_text()
+    )

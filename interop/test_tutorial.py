@@ -15,6 +15,7 @@ from amqtt.broker import Broker
 from paho.mqtt import publish, subscribe
 
 from interop.support.terminals import Terminals
+from tests.broker_ext.access.deployment import printed
 from tests.support.manual import blocks, made_by, sh
 from tests.support.ports import free_port
 from tests.support.processes import run, serving
@@ -67,7 +68,8 @@ async def test_the_plugin_entry_of_the_readme_makes_a_program_durable(tmp_path, 
     assert (await with_new_broker(subscribe.simple, "door")).payload == b"open"
 
 
-def test_docker_compose_accepts_the_compose_file():
+def compose_config(folder):
+    """Return what Docker Compose reads in a folder. That needs no engine."""
     commands = [["docker-compose"], ["docker", "compose"]]
     for command in (one for one in commands if shutil.which(one[0])):
         version = subprocess.run([*command, "version"], capture_output=True, check=False).stdout
@@ -75,10 +77,26 @@ def test_docker_compose_accepts_the_compose_file():
             break
     else:
         pytest.skip("there is no Docker Compose here")
-    read = subprocess.check_output([*command, "-f", DEPLOY / "compose.yaml", "config"])
-    service = yaml.safe_load(read)["services"]["broker"]
+    return yaml.safe_load(subprocess.check_output([*command, "config"], cwd=folder))
+
+
+def test_docker_compose_accepts_the_compose_file():
+    service = compose_config(DEPLOY)["services"]["broker"]
     assert Path(service["build"]["context"], service["build"]["dockerfile"]).is_file()
     assert Path(service["volumes"][0]["source"]).is_file()
+
+
+def test_the_backend_of_compose_shares_a_secret_and_no_volume_with_the_broker(tmp_path):
+    folder = shutil.copytree(DEPLOY, tmp_path / "interop/deploy")
+    sh(f"cd {folder}\n" + printed("containers", "Add the backend").rpartition("docker ")[0])
+    config = compose_config(folder)
+    broker, backend = config["services"]["broker"], config["services"]["backend"]
+    assert broker["secrets"] == backend["secrets"]
+    (secret,) = (Path(one["file"]) for one in config["secrets"].values())
+    assert secret.is_file()
+    assert not secret.is_relative_to(folder), "the build would copy the secret into the image"
+    volumes = [{one["source"] for one in service["volumes"]} for service in (broker, backend)]
+    assert not set.intersection(*volumes)
 
 
 def outside_a_container(text):
@@ -91,13 +109,14 @@ def outside_a_container(text):
 
 @pytest.mark.campaign
 def test_the_compose_commands_and_configuration_work_outside_a_container():
-    first_start, operating = map(outside_a_container, blocks("containers", "sh"))
+    first_start, operating = map(outside_a_container, blocks("containers", "sh")[:2])
     port = free_port()
     config = (DEPLOY / "container.yaml").read_text().replace("/data", "data")
     config = config.replace("0.0.0.0:1883", f"127.0.0.1:{port}")
     Path("broker.yaml").write_text(config.replace("0.0.0.0:8080", "127.0.0.1:0"))
-    variables = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]["broker"]
-    assert set(variables["environment"]) == set(re.findall(r"\$\{(\w+)", config))
+    files = [yaml.safe_load(file.read_text()) for file in DEPLOY.glob("compose*.yaml")]
+    variables = {name for file in files for name in file["services"]["broker"]["environment"]}
+    assert variables == set(re.findall(r"\$\{(\w+)", config))
     Path("data").mkdir()
     sh(first_start, typed="one\n")
     at = ("--data", "data", "--config", "broker.yaml")

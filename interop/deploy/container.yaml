@@ -12,3 +12,4 @@ plugins:
     admin:
       bind: 0.0.0.0:8080
       behind_proxy: true # compose.yaml publishes this port on the host's loopback only
+      attach_token_file: ${ATTACH_TOKEN_FILE:-} # compose.backend.yaml sets it

@@ -54,13 +54,18 @@ class Nginx:
             return answer.status, await answer.text()
 
 
-@asynccontextmanager
-async def behind_nginx(changes=()):
-    """Yield the broker, which has the user `meter`, and its Nginx."""
-    if not any(Path("/etc/nginx/modules-enabled").glob("*-stream.conf")):  # noqa: ASYNC240
+def require_nginx():
+    """Skip the test unless the manual's configuration can run here."""
+    if not any(Path("/etc/nginx/modules-enabled").glob("*-stream.conf")):
         pytest.skip("libnginx-mod-stream is not installed")
     if os.geteuid() != 0:
         pytest.skip("Debian's nginx needs root for its temporary folders")
+
+
+@asynccontextmanager
+async def behind_nginx(changes=()):
+    """Yield the broker, which has the user `meter`, and its Nginx."""
+    require_nginx()
     nginx = Nginx(changes)
     write("passwd", users("meter"))
     file = write("nginx.conf", nginx.file("nginx.conf")).absolute()
