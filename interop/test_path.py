@@ -298,9 +298,9 @@ def test_an_attached_program_moves_to_another_host(terminals, tmp_path, monkeypa
             shutil.copy(file, other)
         with program_on_its_host(reader, terminals, start):
             assert kitchen.take(1) == [b"off"]
-            reader.follow(add_token)
-            reader.follow(replicas)
+            reader.follow(replicas.partition("```text")[0])
             assert f" on {socket.gethostname()}" in reader.printed
+            reader.follow(add_token)
             _, new_token = tokens.read_text().split()
             (other / "attach.token").write_text(new_token)
             reader.follow(remove_token)

@@ -17,8 +17,9 @@ from pathlib import Path
 import pytest
 import trustme
 import yaml
+from amqtt.errors import BrokerError
 
-from broker_ext import BrokerError, DurableBroker
+from broker_ext import DurableBroker
 from tests.broker_ext.access.deployment import printed, program, users, write
 from tests.broker_ext.access.nginx import Nginx, require_nginx
 from tests.broker_ext.cluster.hosts import SERVE, generated, loopback_names
