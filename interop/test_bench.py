@@ -199,6 +199,15 @@ def test_the_payloads_benchmark_measures_both_kinds_of_handler():
     assert all(float(first.replace(",", "")) > 0 for _, first, *_ in rows)
 
 
+def test_the_remote_benchmark_measures_each_load_on_each_link():
+    sizes = "--round-trips 0 30 --scale 0.01 --repeat 1"
+    command = [sys.executable, "-m", "interop.bench.remote", *sizes.split()]
+    rows = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
+    assert [name for name, *_ in rows] == ["local", "TLS, loopback", "TLS, 30 ms"] * 5
+    assert all(float(rate.replace(",", "")) > 0 for _, rate, *_ in rows)
+    assert float(rows[2][1]) < 1000 / 30, "the relay has not delayed a single call"
+
+
 def test_the_readers_benchmark_counts_every_delivery():
     sizes = "--readers 3 --workers 2 --seconds 0.2"
     command = [sys.executable, "-m", "interop.bench.readers", *sizes.split()]

@@ -12,7 +12,8 @@
     python -m interop.bench.handlers     a handler beside Mosquitto with paho, and `subscribe`
     python -m interop.bench.databases    readings that reach SQLite or PostgreSQL, beside Mosquitto
     python -m interop.bench.payloads     a typed handler beside one that calls `json.loads`
-    python -m interop.bench.commands     `send` beside a `Commander`, and finished commands on disk
+    python -m interop.bench.commands     `send` beside a `Commander`; waiting and finished commands
+    python -m interop.bench.remote       a program on another host beside a local one
     python -m interop.bench.replay       the rate and memory of a replay, and new messages meanwhile
 
 Figures of different days or machines say nothing about each other: brokers and repetitions take

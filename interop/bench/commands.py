@@ -1,9 +1,12 @@
 """Measures the commands of ``send``: ``python -m interop.bench.commands``.
 
 cpu       the CPU time of broker and program for a command with its outcome, beside a ``Commander``
-finished  what finished commands add to memory and to a start, and how their deletion delays traffic
+queued    how long a returning device takes for its queued commands, by its Receive Maximum
+blocked   how long one publish to a topic with many waiting commands delays other clients
+finished  what finished commands add to the disk, to memory and to a start
+deletion  how their deletion delays traffic
 
-The goals of ``finished`` apply to 1,000,000 commands.
+The goals of ``finished`` and ``deletion`` apply to 1,000,000 commands.
 """
 
 import argparse
@@ -11,34 +14,43 @@ import asyncio
 import logging
 import os
 import select
+import socket
 import statistics
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import ExitStack, suppress
 from functools import partial
-from itertools import batched
+from itertools import batched, product
 from pathlib import Path
 from typing import Any, Final
 from uuid import uuid4
 
-from broker_ext import CommandState, DurableBroker
+from broker_ext import CommandState, DurableBroker, StoreFull
 from broker_ext.client import Commander
 from broker_ext.system.signals import run_loop
-from broker_ext.wire import PUBACK_HEAD, Decoder, Publish, two_bytes
+from broker_ext.wire import PUBACK_HEAD, Connect, Decoder, Properties, Publish, encode, two_bytes
+from broker_ext.wire.properties import Property
 from interop.bench.brokers import STORES, free_port, rss_bytes
-from interop.bench.client import HOST, Link, Lost
+from interop.bench.client import ANSWER_S, HOST, RECV_BYTES, USER, Link, Lost
 from interop.bench.packets import Shape
 from interop.bench.processes import Process
 from interop.bench.table import number, table
 
+ROOT: Final = Path(__file__).resolve().parents[2]
 DEVICES: Final = [f"door-{n}" for n in range(50)]
 WIDTHS: Final = {"alone": 1, "50 at a time": len(DEVICES)}
 SENDERS: Final = ("embedded", "attached", "Commander")
 FILL_WIDTH: Final = 1000
+WINDOWS: Final = (1, 100)
+OBSTACLES: Final = {"no subscriber": False, "offline": True}
+"""Whether the device of the blocked commands has a session."""
 LIVE: Final = Shape(b"live", 1, 32)
 PAUSE_S: Final = 0.005
 """Between two live messages."""
+SETTLE_S: Final = 0.2
 TIMEOUT_S: Final = 3600.0
 GOALS: Final = {
     "cpu": {
@@ -49,16 +61,35 @@ GOALS: Final = {
             *((f"{sender} / Commander", "≤ 0.5") for sender in SENDERS[:2]),
         )
     },
+    "queued": {f"queued: Receive Maximum {window}, s": "" for window in WINDOWS},
+    "blocked": {
+        f"blocked, {obstacle}: {figure}": goal
+        for obstacle in OBSTACLES
+        for figure, goal in (("commands", ""), ("longest live delay, ms", "< 500"))
+    },
     "finished": {
         "finished: more MB after sending": "",
         "finished: more MB after a start": "≤ 20",
         "finished: longer start, s": "≤ 1",
         "finished: MB on disk": "",
+    },
+    "deletion": {
         "deletion: s": "",
         "deletion: live delay p99, ms": "",
         "deletion: longest live delay, ms": "< 200",
     },
 }
+CHECKOUT_GOALS: Final = {
+    f"{width}: {sender} / checkout": "≤ 1.2" for width in WIDTHS for sender in SENDERS[:2]
+}
+_OTHER_VERSION: Final = """
+import logging, sys
+import interop.bench  # this benchmark, with the broker of the checkout
+sys.path.insert(0, sys.argv[1])
+from interop.bench.commands import cpu_ms
+logging.getLogger("amqtt_durable").setLevel(logging.ERROR)
+print(cpu_ms(*sys.argv[2:4], *map(int, sys.argv[4:])))
+"""
 
 type Figures = dict[str, float]
 type Go = Callable[[], None]
@@ -157,7 +188,7 @@ def _command(width: int, count: int, data: str, port: int, go: Go) -> float:
         return time.process_time() - began_s
 
 
-def _cpu_ms(store: str, sender: str, width: int, count: int) -> float:
+def cpu_ms(store: str, sender: str, width: int, count: int) -> float:
     """Return the CPU time for one command, on a new store. Raises Failed unless it is delivered."""
     port, send = free_port(), partial(_send, width, count)
     options: dict[str, Any] = {"bind": f"{HOST}:{port}", "store": store}
@@ -188,18 +219,129 @@ def _cpu_ms(store: str, sender: str, width: int, count: int) -> float:
     return 1000 * cpu_s / (count // width * width)
 
 
-def measure_cpu(store: str, count: int, rounds: int) -> Figures:
-    """Return the medians of rounds in which the senders take turns."""
-    figures = {}
-    for name, width in WIDTHS.items():
+def _cpu_ms_of(checkout: Path, *arguments: object) -> float:
+    """Like ``cpu_ms``, for the broker of a checkout, in a new interpreter."""
+    command = [sys.executable, "-c", _OTHER_VERSION, checkout.resolve(), *map(str, arguments)]
+    return float(subprocess.check_output(command, cwd=ROOT))
+
+
+def measure_cpu(store: str, count: int, rounds: int, checkout: Path | None) -> Figures:
+    """Return the medians of rounds in which the senders, and the two versions, take turns."""
+    runs: list[Figures] = [{} for _ in range(rounds)]
+    for (name, width), run in product(WIDTHS.items(), runs):
         commands = count if width == 1 else 5 * count
-        runs = [
-            {one: _cpu_ms(store, one, width, commands) for one in SENDERS} for _ in range(rounds)
-        ]
-        for sender in SENDERS:
-            ratios = (run[sender] / run["Commander"] for run in runs)
-            figures[f"{name}: {sender}, CPU ms"] = statistics.median(run[sender] for run in runs)
-            figures[f"{name}: {sender} / Commander"] = statistics.median(ratios)
+        for sender in reversed(SENDERS):
+            own = run[f"{name}: {sender}, CPU ms"] = _cpu_ms_of(
+                ROOT, store, sender, width, commands
+            )
+            run[f"{name}: {sender} / Commander"] = own / run[f"{name}: Commander, CPU ms"]
+            if checkout and sender != "Commander":
+                other = _cpu_ms_of(checkout, store, sender, width, commands)
+                run[f"{name}: {sender} / checkout"] = own / other
+    return {name: statistics.median(run[name] for run in runs) for name in runs[0]}
+
+
+# ------------------------------------------------------------------------------ waiting commands
+
+
+async def _queue(count: int, has_session: bool, broker: DurableBroker) -> list[str]:
+    """Send to one offline device, until the broker refuses a command. Returns the ids."""
+
+    def create_session() -> None:
+        link = Link(broker.port, DEVICES[0])
+        link.subscribe(f"cmd/{DEVICES[0]}", 1)
+        link.leave()
+
+    async def send() -> None:
+        with suppress(StoreFull):
+            ids.append(await broker.send(DEVICES[0], "open", expiry="1h"))
+
+    ids: list[str] = []
+    if has_session:
+        await asyncio.to_thread(create_session)
+    for numbers in batched(range(count), FILL_WIDTH, strict=False):
+        await asyncio.gather(*(send() for _ in numbers))
+        if len(ids) <= numbers[-1]:
+            break
+    return ids
+
+
+def _fetch(port: int, window: int, go: Go) -> None:
+    """Resume the device's session with MQTT 5, and acknowledge until the process is killed."""
+    expiry = Property.SESSION_EXPIRY_INTERVAL, 3600
+    properties = Properties((expiry, (Property.RECEIVE_MAXIMUM, window)))
+    connect = Connect(5, DEVICES[0].encode(), False, 60, USER, USER, properties=properties)
+    decoder = Decoder(server=False, version=5)
+    go()
+    with socket.create_connection((HOST, port), ANSWER_S) as device:
+        device.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        device.sendall(encode(connect, 5))
+        while data := device.recv(RECV_BYTES):
+            commands = (one for one in decoder.feed(data) if isinstance(one, Publish))
+            device.sendall(b"".join(PUBACK_HEAD + two_bytes(one.packet_id) for one in commands))
+
+
+async def _drain(count: int, broker: DurableBroker, go: Go) -> float:
+    """Return the time from ``go`` until the last of ``count`` queued commands is delivered."""
+    async with broker:
+        ids = await _queue(count, True, broker)
+        if len(ids) < count:
+            raise ValueError(f"the broker takes only {len(ids)} commands for one topic")
+        await asyncio.to_thread(go)
+        began_s = time.monotonic()
+        await broker.outcome(ids[-1])
+        drained_s = time.monotonic() - began_s
+        for one in ids:
+            _check((await broker.outcome(one)).state)
+        return drained_s
+
+
+def measure_queued(store: str, count: int, rounds: int) -> Figures:
+    """Return the medians of the time from a device's CONNECT to the outcome of its last command."""
+
+    def run(window: int) -> float:
+        port = free_port()
+        with (
+            tempfile.TemporaryDirectory(prefix="bench-") as data,
+            _process(partial(_drain, count), data, bind=f"{HOST}:{port}", store=store) as program,
+            Process(partial(_fetch, port, window), timeout_s=TIMEOUT_S) as device,
+        ):
+            device.wait_ready()
+            _release(program)
+            device.start()
+            return program.result()
+
+    runs = [[run(window) for window in WINDOWS] for _ in range(rounds)]
+    return dict(zip(GOALS["queued"], map(statistics.median, zip(*runs, strict=True)), strict=True))
+
+
+async def _overtake(count: int, has_session: bool, broker: DurableBroker, go: Go) -> int:
+    """Publish behind waiting commands, and stop when none waits. Returns their number."""
+    async with broker:
+        ids = await _queue(count, has_session, broker)
+        await asyncio.to_thread(go)
+        await asyncio.to_thread(go)  # live traffic has begun
+        await asyncio.sleep(SETTLE_S)
+        await broker.publish(f"cmd/{DEVICES[0]}", "close")
+        while (last := await broker.status(ids[-1])).state == "pending" and not last.sent_at:  # noqa: ASYNC110
+            await asyncio.sleep(SETTLE_S)
+        await asyncio.sleep(SETTLE_S)
+        return len(ids)
+
+
+def measure_blocked(store: str, count: int) -> Figures:
+    """Return the longest delay of live traffic, for at most ``count`` blocked commands."""
+    figures: Figures = {}
+    for obstacle, has_session in OBSTACLES.items():
+        port, overtake = free_port(), partial(_overtake, count, has_session)
+        with (
+            tempfile.TemporaryDirectory(prefix="bench-") as data,
+            _process(overtake, data, bind=f"{HOST}:{port}", store=store) as program,
+        ):
+            figures[f"blocked, {obstacle}: commands"], delays_s = _beside_live_traffic(
+                program, port
+            )
+        figures[f"blocked, {obstacle}: longest live delay, ms"] = 1000 * delays_s[-1]
     return figures
 
 
@@ -211,14 +353,15 @@ def _megabytes() -> float:
 
 
 async def _fill(count: int, broker: DurableBroker, _go: Go) -> float:
-    """Return the growth of memory. A device without a subscription ends each command at once."""
+    """Return the growth of memory. No device connects, so each command expires after a second."""
     async with broker:
-        link = await asyncio.to_thread(Link, broker.port, DEVICES[0])
         before_mb = _megabytes()
         for numbers in batched(range(count), FILL_WIDTH, strict=False):
-            sends = (broker.send(DEVICES[0], "open", id=f"order-{n}", expiry=1) for n in numbers)
+            sends = (
+                broker.send(f"door-{n % FILL_WIDTH}", "open", id=f"order-{n}", expiry=1)
+                for n in numbers
+            )
             await asyncio.gather(*sends)
-            link.send(b"\xc0\x00")  # PINGREQ
         await broker.outcome(f"order-{count - 1}")
         return _megabytes() - before_mb
 
@@ -270,7 +413,16 @@ def _probe(port: int, go: Go) -> list[float]:
     return sorted(delays_s)
 
 
-def measure_finished(store: str, count: int, rounds: int) -> Figures:
+def _beside_live_traffic[Result](program: Process[Result], port: int) -> tuple[Result, list[float]]:
+    """Start ``_probe`` between two ``go`` of a program. Returns the results of both."""
+    _release(program)
+    with Process(partial(_probe, port), timeout_s=TIMEOUT_S) as probe:
+        _release(probe)
+        _release(program)
+        return program.result(), probe.result()
+
+
+def measure_finished(store: str, count: int, rounds: int, *, deletes: bool) -> Figures:
     """Compare a store that has one finished command with one that has ``count``."""
     port = free_port()
     options = {"bind": f"{HOST}:{port}", "store": store, "max_command_bytes": 1000 * count}
@@ -289,17 +441,17 @@ def measure_finished(store: str, count: int, rounds: int) -> Figures:
         grown_mb = run(partial(_fill, count))
         full_s, full_mb = start()
         disk_bytes = sum(512 * file.stat().st_blocks for file in Path(data).iterdir())
+        figures = {
+            "finished: more MB after sending": grown_mb,
+            "finished: more MB after a start": full_mb - empty_mb,
+            "finished: longer start, s": full_s - empty_s,
+            "finished: MB on disk": disk_bytes / 1e6,
+        }
+        if not deletes:
+            return figures
         with _process(partial(_delete, count), data, keep_commands_for=2, **options) as program:
-            _release(program)
-            with Process(partial(_probe, port), timeout_s=TIMEOUT_S) as probe:
-                _release(probe)
-                _release(program)
-                deletion_s, delays_s = program.result(), probe.result()
-    return {
-        "finished: more MB after sending": grown_mb,
-        "finished: more MB after a start": full_mb - empty_mb,
-        "finished: longer start, s": full_s - empty_s,
-        "finished: MB on disk": disk_bytes / 1e6,
+            deletion_s, delays_s = _beside_live_traffic(program, port)
+    return figures | {
         "deletion: s": deletion_s,
         "deletion: live delay p99, ms": 1000 * delays_s[(len(delays_s) - 1) * 99 // 100],
         "deletion: longest live delay, ms": 1000 * delays_s[-1],
@@ -314,29 +466,37 @@ def main() -> None:
     )
     add = parser.add_argument
     add("--stores", nargs="+", choices=STORES, default=STORES, help="[both]")
-    add("--parts", nargs="+", choices=GOALS, default=list(GOALS), help="[both]")
+    add("--parts", nargs="+", choices=GOALS, default=list(GOALS), help="[all]")
     add(
         "--commands",
         type=int,
         default=200,
         help="sent alone; in groups, 5 times that  [200]",
     )
+    add("--checkout", type=Path, metavar="FOLDER", help="compare the CPU time with another version")
+    add("--queued", type=int, default=1000, help="[1000]")
+    add("--blocked", type=int, default=50_000, help="or as many as a topic takes  [50000]")
     add("--finished", type=int, default=1_000_000, help="[1000000]")
-    add("--rounds", type=int, default=3, help="of each CPU run and each start  [3]")
+    add("--rounds", type=int, default=3, help="of cpu, of queued and of each start  [3]")
     given = parser.parse_args()
-    if min(given.commands, given.finished) < 10 or given.rounds < 1:
-        parser.error("--commands and --finished must be at least 10, and --rounds at least 1")
+    if min(given.commands, given.queued, given.blocked, given.finished) < 10 or given.rounds < 1:
+        parser.error("each number of commands must be at least 10, and --rounds at least 1")
     logging.getLogger("amqtt_durable").setLevel(logging.ERROR)  # each new store has a warning
     columns: list[Figures] = [{} for _ in given.stores]
     for store, figures in zip(given.stores, columns, strict=True):
         if "cpu" in given.parts:
-            figures.update(measure_cpu(store, given.commands, given.rounds))
-        if "finished" in given.parts:
-            figures.update(measure_finished(store, given.finished, given.rounds))
+            figures.update(measure_cpu(store, given.commands, given.rounds, given.checkout))
+        if "queued" in given.parts:
+            figures.update(measure_queued(store, given.queued, given.rounds))
+        if "blocked" in given.parts:
+            figures.update(measure_blocked(store, given.blocked))
+        if (deletes := "deletion" in given.parts) or "finished" in given.parts:
+            figures.update(measure_finished(store, given.finished, given.rounds, deletes=deletes))
     rows = [
         [name, *(number(one[name]) for one in columns), goal]
-        for part in given.parts
-        for name, goal in GOALS[part].items()
+        for goals in (CHECKOUT_GOALS, *GOALS.values())
+        for name, goal in goals.items()
+        if name in columns[0]
     ]
     print(table(["", *given.stores, "goal"], rows))
 

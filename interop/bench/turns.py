@@ -31,11 +31,14 @@ def compare_in_turns(
         compared, base = headings[0], names.index(other)
         return _with_quartiles([one[index][compared] / one[base][compared] for one in results])
 
+    bases: dict[str, list[str | None]] = {names[0]: [names[0]] * len(stacks)}
+    if any(stack.variant_of for stack in stacks):
+        bases["embedded"] = [stack.variant_of for stack in stacks]
     rows = []
     for index, stack in enumerate(stacks):
         medians = [number(median(one[index][name] for one in results)) for name in headings]
-        rows.append([stack.name, *medians, ratio(index, names[0]), ratio(index, stack.variant_of)])
-    return table([title, *headings, f"÷ {names[0]} (quartiles)", "÷ embedded (quartiles)"], rows)
+        rows.append([stack.name, *medians, *(ratio(index, one[index]) for one in bases.values())])
+    return table([title, *headings, *(f"÷ {label} (quartiles)" for label in bases)], rows)
 
 
 def _with_quartiles(ratios: Sequence[float]) -> str:
