@@ -9,6 +9,7 @@ from pathlib import Path
 import broker_ext
 from broker_ext.metrics.counters import DropReason
 from broker_ext.metrics.events import LEVELS
+from broker_ext.metrics.problem_kinds import ProblemKind
 
 PACKAGE = Path(broker_ext.__file__).parent
 
@@ -18,6 +19,12 @@ def test_each_reason_is_counted_and_only_through_drop():
     counted = re.findall(rf"metrics\.({'|'.join(DropReason)}) [-+]?= ", source)
     assert counted == ["dropped_qos0"]  # a sink's own counter has the same name
     assert [reason for reason in DropReason if f"DropReason.{reason.name}" not in source] == []
+
+
+def test_the_manual_explains_each_problem():
+    page = (PACKAGE / "docs" / "monitoring.md").read_text()
+    first_cells = "".join(line.split("|")[1] for line in page.splitlines() if line.startswith("|"))
+    assert [kind for kind in ProblemKind if f"`{kind}`" not in first_cells] == []
 
 
 def test_the_manual_lists_each_reason_and_event():
