@@ -4,6 +4,8 @@ The forecast uses the last count of all backlogs. A slow count is repeated less 
 forecast includes the time of the count.
 """
 
+import heapq
+from bisect import bisect_right
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -15,7 +17,7 @@ from broker_ext.admin.names import group_names
 from broker_ext.broker import Broker
 from broker_ext.config.settings import Settings
 from broker_ext.retention.history_limit import NAMES_BYTES
-from broker_ext.retention.urgent_sessions import DAY_MS, NEAR, BacklogSize
+from broker_ext.retention.urgent_sessions import DAY_MS, NEAR, URGENT_MAX, BacklogSize
 from storage.api import LogState, LossKind, is_client_or_handler
 from storage.api.errors import RecordDamaged
 
@@ -63,7 +65,8 @@ def history_usage(broker: Broker, log: LogState) -> Usage:
 class Forecast(NamedTuple):
     """The subscribers that are about to lose messages, by their id in the store, most urgent first.
 
-    backlogs: The backlog of the most urgent sessions and groups at ``counted_ms``.
+    backlogs: The backlog of the most urgent sessions and groups at ``counted_ms``, and the
+        commands that wait for them now.
     counted_ms: When the backlogs were counted.
     largest: The session or group with the largest backlog, or b"" if none has one.
     deadlines: When each subscriber will lose messages, if that is within a day.
@@ -84,7 +87,6 @@ async def forecast(broker: Broker) -> Forecast:
     for loss in takewhile(lambda loss: loss.at_ms > counted_ms, reversed(broker.losses.recent)):
         if loss.kind != LossKind.DROPPED:  # the backlog was lost after it was counted
             backlogs.pop(loss.client_id, None)
-    largest = max(backlogs, key=lambda name: backlogs[name].bytes, default=b"")
     usage = {
         name: session_usage(broker.settings, backlog)
         for name, backlog in backlogs.items()
@@ -109,7 +111,26 @@ async def forecast(broker: Broker) -> Forecast:
             deadlines.setdefault(name, at_ms)
     fullest = sorted(usage.items(), key=lambda item: -item[1].share)
     near_limit = {name: used for name, used in fullest if used.share >= NEAR}
+    backlogs = _with_commands(broker, backlogs)  # last, as no limit above counts unsent commands
+    largest = max(backlogs, key=lambda name: backlogs[name].bytes, default=b"")
     return Forecast(backlogs, counted_ms, largest, deadlines, near_limit)
+
+
+def _with_commands(broker: Broker, backlogs: dict[bytes, BacklogSize]) -> dict[bytes, BacklogSize]:
+    """Add the due, unsent commands of these sessions, and of the devices that have the most."""
+    queues, now_ms = broker.commands.devices.queues, broker.clock.now_ms()
+    due_ms = attrgetter("due_ms")
+
+    def due(device: bytes) -> int:
+        return bisect_right(queues[device].commands, now_ms, key=due_ms)
+
+    total = dict(backlogs)
+    for device in [*heapq.nlargest(URGENT_MAX, queues, key=due), *backlogs.keys() & queues.keys()]:
+        if commands := queues[device].commands[: due(device)]:
+            messages, size, loses_ms = backlogs.get(device, BacklogSize(0, 0))
+            size += sum(one.size for one in commands)
+            total[device] = BacklogSize(messages + len(commands), size, loses_ms)
+    return total
 
 
 async def _other_backlogs(broker: Broker) -> dict[bytes, BacklogSize]:

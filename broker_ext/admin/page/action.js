@@ -25,7 +25,7 @@ const Failure = ({ text, isUncertain }) => html`
     <menu><button autofocus>Close</button></menu>
   </form>`;
 
-/** run: Makes the change.
+/** run: Makes the change. It gets the confirmed question, if there is one.
     question: For a change that cannot be undone, a `title` that names the object, and a sentence about the `loss`.
       It may be a function that first asks the broker what would be lost. At the confirmation, the function is
       called again with the confirmed question. If the `scope` has changed by then, the new question is asked.
@@ -43,7 +43,7 @@ export function Action({ children, run, question, isDone = false }) {
   };
   const runIfConfirmed = async (confirmed) => {
     const current = typeof question === "function" ? await question(confirmed) : question;
-    if (confirmed && confirmed.scope === current.scope) await run();
+    if (confirmed && confirmed.scope === current.scope) await run(confirmed);
     else confirmFirst(current, children, () => attempt(() => runIfConfirmed(current)));
   };
   const click = (event) => {

@@ -47,7 +47,12 @@ export const Sentence = ({ text }) => text.split(COMMAND).map((part, i) => i % 3
 /** Return such a sentence for a tooltip, which cannot have markup. */
 export const plain = (text) => text.replace(COMMAND, (_, before, code) => `${before}"${located(code)}"`);
 
-/** A client id, user or topic in a table. On a wide screen a long name is truncated, and its tooltip shows the full name. */
-export const Name = ({ text, href }) => href
-  ? html`<a class="name" href=${href} title=${text}>${text}</a>`
-  : html`<span class="name" title=${text}>${text}</span>`;
+const LONG_NAME = /^(.{15,})([!-~]{10})$/s; // a cut within ASCII splits no character, and reorders no text
+
+/** A client id, user or topic. On a wide screen a long name is truncated, and its tooltip shows the full name.
+    The end stays visible, because the names of a fleet often differ only there. */
+export function Name({ text, href }) {
+  const [, start, end] = text.match(LONG_NAME) ?? [];
+  const content = end ? html`<span class="start">${start}</span>${end}` : text;
+  return href ? html`<a class="name" href=${href} title=${text}>${content}</a>` : html`<span class="name" title=${text}>${content}</span>`;
+}
