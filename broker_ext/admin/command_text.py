@@ -25,6 +25,7 @@ _CAUSES: Final = {
     "session_ended": "the device's session ended",
     "unsubscribed": "the device unsubscribed",
     "retention": "a limit deleted it",
+    "deleted": "a limit deleted it from the device's backlog",
     "rejected": "the device answered with an error",
     "never_acknowledged": "it reached max_delivery_attempts",
     "queue_full": "the device's queue was full",

@@ -1,63 +1,152 @@
 // The commands that programs have sent to devices.
 
-import { useState } from "./vendor/hooks.js";
+import { useEffect, useState } from "./vendor/hooks.js";
 import { Action } from "./action.js";
 import { change } from "./api.js";
-import { time } from "./format.js";
+import { popUp } from "./dialog.js";
+import { count, plural, time } from "./format.js";
 import { html, Name } from "./markup.js";
-import { Listing, useList } from "./paging.js";
+import { announce } from "./notices.js";
+import { Listing, useCurrent, useList } from "./paging.js";
+import { Fetched, Head } from "./payload.js";
+import { ClientName } from "./problems.js";
 import { Search } from "./search.js";
 
 const PAGE = 10;
+const BRIEF = 5;
 const STATES = ["pending", "scheduled", "queued", "sent", "delivered", "dropped", "unknown"];
 const TONES = { dropped: "loss", unknown: "warning" };
+const ORDINARY = ["scheduled", "queued", "sent", "cancelled"];
 
-function stateText({ state, reason, reply_bytes }) {
-  const detail = reason || (reply_bytes !== null && "replied");
-  return detail ? `${state} (${detail})` : state;
+const toneOf = ({ state, reason }) => ORDINARY.includes(reason) ? "" : TONES[state] ?? (state === "pending" ? "warning" : "");
+const State = (one) => html`<span class=${toneOf(one)}>${one.state}</span> <p class="soft">${one.text}</p>`;
+
+/** A command of 3.2.0 has only its due time. */
+const acceptedAt = ({ accepted_ms, due_ms }) => accepted_ms || due_ms;
+
+/** The broker lists finished commands by their expiry, so the page sorts those that it has loaded. */
+function useCommands(query, step) {
+  const isExact = ({ id }) => id === query.search;
+  const sorted = (rows) => rows.toSorted((a, b) => isExact(b) - isExact(a) || acceptedAt(b) - acceptedAt(a));
+  return useList("commands", query, step, { sorted });
 }
+
+/** Say where a search has stopped, if it has not read all commands. */
+const stopOf = (list) => !list.isStopped ? undefined : html`
+  <p class="soft">
+    Searched ${plural(list.searched, "command")}${list.page.stopped_at_ms > 0 && `, back to those that expire on ${time(list.page.stopped_at_ms)}`}.
+    ${" "}<button class="plain" onClick=${list.showMore}>Search further</button>
+  </p>`;
+
+function Facts({ command }) {
+  const { id, device, topic, response_topic, accepted_ms, due_ms, sent_ms, ended_ms, expires_ms } = command;
+  const times = { Accepted: accepted_ms, Due: due_ms > accepted_ms && due_ms, Sent: sent_ms, Ended: ended_ms, Expires: expires_ms };
+  const facts = [
+    ["Id", id], ["Device", device], ["State", html`<${State} ...${command} />`], ["Topic", topic], ["Response topic", response_topic],
+    ...Object.entries(times).map(([name, ms]) => [name, ms > 0 && time(ms)]),
+  ];
+  return html`
+    <dl>${facts.filter(([, value]) => value).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>
+    ${command.payload_bytes !== null && html`<h3>Payload</h3><${Fetched} operation="command_show" request=${{ id }} />`}
+    ${command.reply_bytes !== null && html`<h3>Reply</h3><${Fetched} operation="reply_show" request=${{ id }} />`}`;
+}
+
+/** Everything about one command, kept current. */
+function Details({ listed }) {
+  const { value, failure } = useCurrent((ask) => ask("commands", { id: listed.id }), []);
+  return html`
+    <${Head} title="Command" />
+    <p role="status" class="warning">${failure}</p>
+    <${Facts} command=${value?.commands[0] ?? listed} />`;
+}
+
+const DetailsButton = (one) => html`<button class="plain" onClick=${() => popUp("Command", html`<${Details} listed=${one} />`, "payload")}>Details</button>`;
 
 const recalling = ({ id, device }) => ({
   title: html`Recall the command <bdi>${id}</bdi>?`,
   loss: html`<bdi>${device}</bdi> will never get this command, and a repeat of its id will do nothing.`,
 });
 
-async function recall({ id }) {
+async function recall({ id, device }) {
   const { recalled, command } = await change("command_recall", { id });
   if (!command) throw new Error("The broker has forgotten the command.");
-  if (!recalled) throw new Error(`The device may have the command already: it is ${stateText(command)}.`);
+  if (!recalled) throw new Error(`The command was not recalled. ${command.text}`);
+  announce(html`Recalled <bdi>${id}</bdi>. <bdi>${device}</bdi> will never get it.`);
 }
 
-export function Commands({ now }) {
-  const [query, setQuery] = useState({});
-  const list = useList("commands", query, PAGE);
-  const search = (typed) => setQuery({ id: typed.command_id || undefined, device: typed.command_device || undefined, state: typed.command_state || undefined });
+const recallingAll = (device) => ({
+  title: html`Recall all commands of <bdi>${device}</bdi>?`,
+  loss: "The device will never get its scheduled and queued commands, including those that the search hides.",
+});
+
+async function recallAll(device) {
+  const { recalled, too_late } = await change("command_recall_all", { device });
+  announce(html`Recalled ${plural(recalled, "command")} of <bdi>${device}</bdi>.${too_late > 0 && ` It is too late for ${count(too_late)}, which the device may already have.`}`);
+}
+
+/** asked: The device that a link names. */
+export function Commands({ asked, now }) {
+  const [query, setQuery] = useState({ device: asked || undefined });
+  const [form, setForm] = useState(asked); // a new link clears the form
+  useEffect(() => {
+    if (!asked) return;
+    setQuery({ device: asked });
+    setForm(asked);
+  }, [asked]);
+  const list = useCommands(query, PAGE);
+  const search = (typed) => setQuery({ search: typed.command_id, device: typed.command_device || undefined, state: typed.command_state || undefined });
+  const empty = list.isStopped ? "No match so far." : Object.values(query).some(Boolean) ? "No command matches." : "The broker knows no command.";
   return html`
     <section aria-labelledby="commands">
       <div class="head">
         <h2 id="commands">Commands</h2>
-        <${Search} onSearch=${search}>
-          <input name="command_id" type="search" placeholder="Exact id" aria-label="Command id" />
-          <input name="command_device" type="search" placeholder="Exact client id" aria-label="Device" />
+        <${Search} key=${form} onSearch=${search}>
+          <input name="command_id" type="search" placeholder="Part of an id" aria-label="Part of a command id" />
+          <input name="command_device" type="search" placeholder="Exact client id" aria-label="Device" defaultValue=${form} />
           <select name="command_state" aria-label="State of commands">
             <option value="">Any state</option>
             ${STATES.map((state) => html`<option>${state}</option>`)}
           </select>
         <//>
       </div>
-      <${Listing} list=${list} now=${now} empty=${Object.values(query).some(Boolean) ? "No command matches." : "The broker knows no command."}>
+      <${Listing} list=${list} now=${now} empty=${empty} more=${stopOf(list)}>
         <table>
-          <thead><tr><th scope="col">Id</th><th scope="col">Device</th><th scope="col">State</th><th scope="col">Due</th><th scope="col">Expires</th><td></td></tr></thead>
+          <thead><tr><th scope="col">Id</th><th scope="col">Device</th><th scope="col">State</th><th scope="col">Accepted</th><td></td></tr></thead>
           <tbody>${list.rows.map((one) => html`
             <tr key=${one.id}>
               <th scope="row"><${Name} text=${one.id} /></th>
-              <td data-label="device">${one.device && html`<${Name} text=${one.device} href="#session/${encodeURIComponent(one.device)}" />`}</td>
-              <td data-label="state" class=${one.reason === "cancelled" ? "" : TONES[one.state]}>${stateText(one)}</td>
-              <td data-label="due">${one.due_ms > 0 && time(one.due_ms)}</td>
-              <td data-label="expires">${one.expires_ms > 0 && time(one.expires_ms)}</td>
-              <td class="actions">${one.can_recall && html`<${Action} run=${() => recall(one)} question=${recalling(one)}>Recall<//>`}</td>
+              <td data-label="device">${one.device && html`<${ClientName} id=${one.device} />`}</td>
+              <td><${State} ...${one} /></td>
+              <td class="short" data-label="accepted">${one.accepted_ms > 0 && time(one.accepted_ms)}</td>
+              <td class="actions">
+                <${DetailsButton} ...${one} />
+                ${one.can_recall && html`<${Action} run=${() => recall(one)} question=${recalling(one)}>Recall<//>`}
+              </td>
             </tr>`)}</tbody>
         </table>
       <//>
+      ${query.device && list.rows.some((one) => one.can_recall) && html`
+        <menu><${Action} run=${() => recallAll(query.device)} question=${recallingAll(query.device)}>Recall all of this device<//></menu>`}
     </section>`;
+}
+
+/** The newest commands of a `device` or a `topic`, if it has any.
+    unsentNote: Is shown if the newest command was never published. */
+export function RecentCommands({ device, topic, unsentNote }) {
+  const list = useCommands({ device, topic }, BRIEF);
+  const [newest] = list.rows;
+  return (newest || list.isStopped) && html`
+    <div class="commands">
+      <h3>Commands${topic && " of this topic"}</h3>
+      <p role="status" class="warning">${list.failure}</p>
+      <ul>${list.rows.map((one) => html`
+        <li key=${one.id}>
+          <${DetailsButton} ...${one} />
+          ${one.accepted_ms > 0 && html`<time>${time(one.accepted_ms)}</time>`} <${Name} text=${one.id} /> <${State} ...${one} />
+        </li>`)}
+      </ul>
+      ${stopOf(list)}
+      ${newest?.device && html`<a class="more" href="#commands/${encodeURIComponent(newest.device)}">All commands of <bdi>${newest.device}</bdi></a>`}
+      ${unsentNote && (newest?.can_recall || newest?.state === "dropped") && html`<p class="warning">${unsentNote}</p>`}
+    </div>`;
 }

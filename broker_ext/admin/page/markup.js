@@ -34,9 +34,12 @@ const NEEDS_DATA = /^amqtt-durable (?!(docs|keygen|passwd|serve)\b|.* --data )/;
 
 let dataOption = "";
 
+/** Quote a word for a shell. */
+export const quoted = (word) => /^[\w.:=@%+,/-]+$/.test(word) ? word : `'${word.replaceAll("'", `'"'"'`)}'`;
+
 /** Make the commands on the page work in any shell of the broker's host. */
 export function setDataDirectory(data) {
-  dataOption = ` --data ${/^[\w.:=@%+,/-]+$/.test(data) ? data : `'${data.replaceAll("'", `'"'"'`)}'`}`;
+  dataOption = ` --data ${quoted(data)}`;
 }
 
 const located = (code) => NEEDS_DATA.test(code) ? code + dataOption : code;

@@ -1,7 +1,7 @@
 // The views of the dashboard, and the URL fragment that selects a view.
 //
-// #SECTION opens the view with that section. #session/ID opens a session over the current view, and
-// #message/TOPIC?OFFSET traces a message.
+// #SECTION opens the view with that section. #session/ID opens a session over the current view,
+// #message/TOPIC?OFFSET traces a message, and #commands/ID lists the commands of a device.
 
 import { useEffect, useLayoutEffect, useState } from "./vendor/hooks.js";
 import { focusHeading } from "./focus.js";

@@ -17,13 +17,15 @@ const SORTED_MAX = 5000; // sorting happens in the browser, which must first loa
 /** The operations that return a list.
     id: The field that identifies a row.
     rows: Returns the rows of a result.
-    after, next: The argument and the field of the result that continue the list, if they have other names. */
+    after, next: The argument and the field of the result that continue the list, if they have other names.
+    isScan: A search may have to read millions of records. So it stops after one request, and each
+      `showMore` doubles its requests. */
 const LISTS = {
   sessions: { id: "client_id", rows: (page) => page.sessions },
   groups: { id: "name", rows: (page) => page.groups },
   retained: { id: "topic", rows: (page) => page.retained },
   delayed: { id: "number", rows: (page) => page.delayed },
-  commands: { id: "id", rows: (page) => page.commands },
+  commands: { id: "id", rows: (page) => page.commands, isScan: true },
   silent: { id: "source", rows: (page) => page.silent },
   users: { id: "user", rows: (page) => page.users },
   outbox_dead_letters: { id: "id", rows: (page) => page.dead_letters },
@@ -83,16 +85,17 @@ export function Freshness({ what, current: { loadedAt, pauseMs, reload }, now })
   return html`<${Age} what=${what} at_ms=${loadedAt} now=${now} staleMs=${staleMs}><button class="plain" onClick=${reload}>Refresh</button><//>`;
 }
 
-/** Return the first `limit` rows of a list, whether more follow, and the last result. */
-export async function firstRows(ask, operation, query, limit) {
+/** Return the first `limit` rows of a list, whether more follow, the last result, and how many records a scan has read. */
+export async function firstRows(ask, operation, query, limit, requestsMax = Infinity) {
   const { id, rows: rowsOf, after = "after", next = "next" } = LISTS[operation];
   const rows = new Map(); // a row that moves between two requests is returned twice
-  let page;
+  let page, requests = 0, searched = 0;
   do { // a search reads a bounded number of sessions, so a page may be short or empty
     page = await ask(operation, { ...query, [after]: page?.[next], limit: Math.min(limit - rows.size, REQUEST_ROWS_MAX) });
     for (const row of rowsOf(page)) rows.set(row[id], row);
-  } while (page[next] && rows.size < limit);
-  return { rows: [...rows.values()], isCut: Boolean(page[next]), page };
+    searched += page.searched ?? 0;
+  } while (page[next] && rows.size < limit && ++requests < requestsMax);
+  return { rows: [...rows.values()], isCut: Boolean(page[next]), page, searched };
 }
 
 /** Keep the first rows of a list current.
@@ -100,20 +103,25 @@ export async function firstRows(ask, operation, query, limit) {
     query: The arguments of the operation.
     step: How many rows are shown at first, and added by each call of `showMore`.
     sorting: See useSorting. While it sorts, all rows are loaded.
-    Returns `rows`, `page` (the last result), `reload`, and the other properties that `Listing` needs. */
+    Returns `rows`, `page` (the last result), `reload`, and the other properties that `Listing` needs.
+    A scan `isStopped` if all its rows are shown, and it has read only `searched` records. */
 export function useList(operation, query, step, sorting = { sorted: (rows) => rows }) {
   const asked = JSON.stringify(query);
   const [more, setMore] = useState({});
   const shown = more.asked === asked ? more.shown : step;
-  const limit = sorting.isSorted ? SORTED_MAX : shown;
-  const { value, ...current } = useCurrent(async (ask) => ({ asked, limit, ...await firstRows(ask, operation, query, limit) }), [asked, limit]);
-  const { rows = [], isCut, limit: loaded } = value?.asked === asked ? value : {};
+  const { isScan } = LISTS[operation];
+  const limit = sorting.isSorted ? SORTED_MAX : shown + (isScan ? REQUEST_ROWS_MAX - step : 0); // a scan's rows come out of order
+  const requestsMax = isScan ? 2 ** (shown / step - 1) : Infinity;
+  const { value, ...current } = useCurrent(async (ask) => ({ asked, limit, ...await firstRows(ask, operation, query, limit, requestsMax) }), [asked, limit]);
+  const { rows = [], isCut, searched, limit: loaded } = value?.asked === asked ? value : {};
   return {
     ...current,
     rows: sorting.sorted(rows, current.loadedAt).slice(0, shown),
     page: value?.page,
     isLoading: loaded !== limit && !current.failure,
     isPartlySorted: sorting.isSorted && loaded === limit && isCut,
+    isStopped: isScan && isCut && rows.length <= shown,
+    searched,
     hasMore: rows.length > shown || (isCut && !sorting.isSorted),
     showMore: () => setMore({ asked, shown: shown + step }),
   };

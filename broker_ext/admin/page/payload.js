@@ -29,26 +29,31 @@ function Content({ topic, qos, bytes: loaded, payload_bytes = 0 }) {
     <pre>${text}</pre>`;
 }
 
-const Head = () => html`<form method="dialog" class="head"><h2>Payload</h2><button class="plain" aria-label="Close">×</button></form>`;
+export const Head = ({ title = "Payload" }) => html`<form method="dialog" class="head"><h2>${title}</h2><button class="plain" aria-label="Close">×</button></form>`;
 
 const Opener = ({ content, tabindex }) => html`<button class="plain" tabindex=${tabindex} onClick=${() => popUp("Payload", content(), "payload")}>Payload</button>`;
 
-function Viewer({ operation, requests }) {
-  const [place, setPlace] = useState(0);
+/** A message with its payload, as an admin operation returns it for the arguments in `request`. */
+export function Fetched({ operation, request }) {
   const [shown, setShown] = useState(null);
   useEffect(() => {
     let isWanted = true;
     setShown(null);
-    ask(operation, requests[place])
+    ask(operation, request)
       .then((message) => html`<${Content} ...${message} bytes=${bytesOf(message.payload ?? "")} />`, (error) => html`<p role="status">${error.message}</p>`)
       .then((content) => isWanted && setShown(content));
     return () => { isWanted = false; };
-  }, [place]);
+  }, [operation, JSON.stringify(request)]);
+  return html`<div>${shown}</div>`;
+}
+
+function Viewer({ operation, requests }) {
+  const [place, setPlace] = useState(0);
   // `disabled` would take the keyboard's focus away
   const step = (label, to) => html`<button aria-disabled=${!requests[to]} onClick=${() => requests[to] && setPlace(to)}>${label}</button>`;
   return html`
     <${Head} />
-    <div>${shown}</div>
+    <${Fetched} operation=${operation} request=${requests[place]} />
     ${requests.length > 1 && html`
       <menu>
         <span class="soft">${place + 1} of the oldest ${count(requests.length)}</span>

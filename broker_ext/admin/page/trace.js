@@ -1,6 +1,7 @@
 // Traces a message: what became of it for each subscriber.
 
 import { useEffect, useRef, useState } from "./vendor/hooks.js";
+import { RecentCommands } from "./commands.js";
 import { count, size, time } from "./format.js";
 import { html, Name, Sentence } from "./markup.js";
 import { Freshness, useCurrent } from "./paging.js";
@@ -12,6 +13,7 @@ import { PendingPayload } from "./timers.js";
 const GONE = 410;
 const LOSSES = new Set(["lost", "dead letter"]);
 const PENDING = { waits: "queued", "under way": "in flight" };
+const UNSENT = "The newest command has not been published. The outcomes below concern another message.";
 const label = (outcome) => PENDING[outcome] ?? outcome;
 const isPending = (trail) => Object.keys(PENDING).some((outcome) => trail?.counts[outcome]);
 const isRetry = ({ outcome, outbox_id }) => outbox_id > 0 && outcome in PENDING;
@@ -119,9 +121,12 @@ function follower(readings, given) {
 export function Trace({ asked, offset, revisits, shards, now }) {
   const field = useRef();
   const [current, setCurrent] = useState({});
-  const trace = (readings, given = {}) => setCurrent({ load: follower(readings, given) });
+  const trace = (readings, given = {}) => setCurrent({ load: follower(readings, given), readings, given });
   const { value, failure, ...freshness } = useCurrent(async (ask) => ({ of: current, ...await current.load?.(ask) }), [current]);
-  const { trail, digits, refusal, needsTopic } = value?.of === current ? value : {};
+  const { trail, reading, digits, refusal, needsTopic } = value?.of === current ? value : {};
+  // A command that was never published is not in the history, so even a refused trace may have commands.
+  const tried = refusal ? current.readings.at(-1) : reading;
+  const commandsOf = tried && !tried.offset && !current.given.at_ms && tried.topic;
   useEffect(() => {
     if (!asked) return;
     field.current.value = asked; // set only once, so that an update does not overwrite what the user types
@@ -159,7 +164,7 @@ export function Trace({ asked, offset, revisits, shards, now }) {
       ${isPending(trail) && html`<${Freshness} what="Outcomes" current=${freshness} now=${now} />`}
       ${trail?.retained && html`<${RetainedMessage} ...${trail.retained} />`}
       ${trail?.delayed && html`<${DelayedMessages} ...${trail.delayed} />`}
-      ${trail?.commands > 0 && html`<p>Scheduled or queued <a href="#commands">commands</a> of this topic: ${count(trail.commands)}. They are not in the history yet.</p>`}
+      ${commandsOf && html`<${RecentCommands} key=${commandsOf} topic=${commandsOf} unsentNote=${trail?.message.offset > 0 && UNSENT} />`}
       ${trail && (trail.message.offset > 0 || !(trail.retained || trail.delayed || trail.commands)) && html`<${Trail} ...${trail} />`}
     </section>`;
 }
