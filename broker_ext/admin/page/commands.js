@@ -1,6 +1,6 @@
 // The commands that programs have sent to devices.
 
-import { useEffect, useState } from "./vendor/hooks.js";
+import { useState } from "./vendor/hooks.js";
 import { Action } from "./action.js";
 import { change } from "./api.js";
 import { popUp } from "./dialog.js";
@@ -84,15 +84,9 @@ async function recallAll(device) {
   announce(html`Recalled ${plural(recalled, "command")} of <bdi>${device}</bdi>.${too_late > 0 && ` It is too late for ${count(too_late)}, which the device may already have.`}`);
 }
 
-/** asked: The device that a link names. */
+/** asked: The device that a link names. Only its first value counts. */
 export function Commands({ asked, now }) {
   const [query, setQuery] = useState({ device: asked || undefined });
-  const [form, setForm] = useState(asked); // a new link clears the form
-  useEffect(() => {
-    if (!asked) return;
-    setQuery({ device: asked });
-    setForm(asked);
-  }, [asked]);
   const list = useCommands(query, PAGE);
   const search = (typed) => setQuery({ search: typed.command_id, device: typed.command_device || undefined, state: typed.command_state || undefined });
   const empty = list.isStopped ? "No match so far." : Object.values(query).some(Boolean) ? "No command matches." : "The broker knows no command.";
@@ -100,9 +94,9 @@ export function Commands({ asked, now }) {
     <section aria-labelledby="commands">
       <div class="head">
         <h2 id="commands">Commands</h2>
-        <${Search} key=${form} onSearch=${search}>
+        <${Search} onSearch=${search}>
           <input name="command_id" type="search" placeholder="Part of an id" aria-label="Part of a command id" />
-          <input name="command_device" type="search" placeholder="Exact client id" aria-label="Device" defaultValue=${form} />
+          <input name="command_device" type="search" placeholder="Exact client id" aria-label="Device" defaultValue=${asked} />
           <select name="command_state" aria-label="State of commands">
             <option value="">Any state</option>
             ${STATES.map((state) => html`<option>${state}</option>`)}
