@@ -14,6 +14,7 @@ from tests.broker_ext.admin.control_socket import controlled, post
 from tests.broker_ext.admin.fake_cluster import FakeCluster
 from tests.broker_ext.admin.http_api import ARGUMENTS, admin_listener_of
 from tests.broker_ext.admin.steps import dead_letter, park
+from tests.broker_ext.commands.steps import send
 from tests.broker_ext.inline.programs import add, idle
 
 
@@ -28,6 +29,10 @@ async def test_every_response_has_exactly_the_keys_of_its_schema(broker, tmp_pat
     for topic in (b"x", b"y"):
         await dead_letter(broker, topic)
     await broker.connect(b"forgetful", version=5, expiry=0)
+    door = await broker.subscriber(b"door", b"cmd/door")
+    await send(broker, "unsent", device="offline")
+    await send(broker, "replied", response_topic="replies/replied")
+    await door.deliver(b"replies/replied", b"opened")
     is_finished, cluster = asyncio.Event(), FakeCluster()
 
     async def hold_up_replay(message):

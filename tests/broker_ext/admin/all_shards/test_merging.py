@@ -389,7 +389,7 @@ async def test_every_response_has_exactly_the_keys_of_its_schema(fleet):
             needs_all = name.startswith(("outbox_purge", "rekey", "reload"))
             is_replay = name.startswith("replay")
             assert is_replay == ("needs a single broker" in await response.text())
-            is_refused = needs_all or is_replay
+            is_refused = needs_all or is_replay or name in {"command_show", "reply_show"}
             assert (response.status == 200) != is_refused, (name, await response.text())
             for value, described in (
                 (given, operation["requestBody"]),
