@@ -16,6 +16,7 @@ directory of a broker that was killed, its backup, its keys, and what its own co
 `deployed` is for 0.9.0 alone: it does the same with deployed.py.
 `replayed` is for 0.10.0 alone: it does the same with replayed.py.
 `parked` is for 2.1.0 alone: it leaves a gateway with parked messages in both directions.
+`commanded` is for 3.2.0 alone: it runs commanded.py on two new stores.
 
 Format 3 was recorded from commit 5b06100. Each later format was recorded from its first release in
 ``RELEASES`` of tests/broker_ext/cluster/releases.py.
@@ -152,6 +153,7 @@ if __name__ == "__main__":
             "crashed": partial(record_new_stores, "crashed"),
             "deployed": partial(record_new_stores, "deployed"),
             "replayed": partial(record_new_stores, "replayed"),
+            "commanded": partial(record_new_stores, "commanded"),
             "commands": record_commands,
             "notices": record_notices,
             "bridged": partial(record_gateway, "bridged", bridged.fill),
