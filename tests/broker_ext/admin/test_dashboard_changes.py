@@ -128,8 +128,9 @@ async def test_a_failing_handler_comes_before_the_earlier_loss_of_another(tmp_pa
         await program.idle(after_ms=1000)
         await run_retention(broker.core)
         async with visited(broker, tmp_path, chromium) as (page, _):
-            await page.shows("$inline/new has failed to handle messages.", ".verdict")
-            await page.shows("$inline/app lost messages.", ".need")
+            await page.shows("new has failed to handle messages.", ".verdict")
+            await page.shows("app lost messages.", ".need")
+            assert "$inline/" not in await page.text(".need")
             assert "missed" not in await page.text(".need")
             kinds = [row[1] for row in await page.rows("section:has(#problems)")]
             assert kinds.index("handler fails") < kinds.index("handler gap")

@@ -41,7 +41,7 @@ async def test_a_webhook_that_rejects_every_message_says_so(tmp_path, chromium):
         receiver.default = Answer(400)
         await publish(broker, *[b"1"] * 31)
         async with visited(broker, tmp_path, chromium, "/#sinks") as (page, _):
-            await page.shows("cannot deliver: every message is rejected (HTTP 400).", ".verdict")
+            await page.shows("failing: 20 of its last 20 messages failed (HTTP 400).", ".verdict")
 
 
 async def test_a_backlog_of_a_group_and_a_denied_publish_are_shown(broker, tmp_path, chromium):

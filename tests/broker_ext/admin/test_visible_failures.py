@@ -2,12 +2,14 @@
 
 import asyncio
 import json
+from contextlib import asynccontextmanager
 
 import pytest
 
 from broker_ext.admin import outbox
 from broker_ext.admin.operations import Operations
 from broker_ext.config.silence import silence_rules
+from broker_ext.metrics.problem_kinds import ProblemKind
 from broker_ext.wire import Puback, Publish
 from broker_ext.wire.reasons import Reason
 from storage.api import Entry
@@ -48,56 +50,57 @@ async def answer(end, count, reason):
         end.send(Puback((await end.next(Publish)).packet_id, reason))
 
 
-@pytest.mark.parametrize("payload", [b"bad", b"raises"])
-async def test_a_restarted_handler_fails_until_a_success(payload, broker, tmp_path, chromium):
+async def test_a_handler_fails_through_a_restart_until_five_successes(broker, tmp_path, chromium):
     app = await Application(broker).start()
-    for _ in range(2):  # too few to pause the handler
-        await steps.publish(broker, payload, topic=b"s/1")
+    await steps.publish(broker, b"1", *[b"raises"] * 3, topic=b"s/1")
     await app.idle()
     await app.idle(after_ms=6000)
-    broker.clock.advance(ms=3_600_000 * 3)
     await broker.restart()
     app = await Application(broker).start()
     await app.idle()
     await broker.core.handlers.look()
-    assert "handler app has 0 queued: failing, 2 dead" in await printed(broker, tmp_path, "history")
+    failed = "3 of its last 4 messages failed (ValueError)"
+    assert failed in await printed(broker, tmp_path, "history")
     async with visited(broker, tmp_path, chromium, "/#handlers") as (page, _):
-        await page.shows("failing: 2 dead letters, the newest 3 h", f"{HANDLERS} td.warning")
-        await page.shows("app is failing: 2 dead letters", ".verdict")
-        await steps.publish(broker, b"1", topic=b"s/1")
+        await page.shows(f"failing: {failed}", f"{HANDLERS} td.warning")
+        await page.shows(f"app is failing: {failed}.", ".verdict")
+        await steps.publish(broker, *[b"1"] * 5, topic=b"s/1")
         await page.shows("working", f"{HANDLERS} td.here")
-        await page.shows(ALL_CLEAR, ".verdict")
+        await page.lacks("is failing", ".need")
 
 
-async def test_a_restarted_webhook_fails_until_a_success(tmp_path, chromium):
-    async with with_endpoint(Answer(), Answer(422), Answer(422), workers=1) as (broker, _):
-        await steps.publish(broker, b"good", b"bad", b"bad")
-        await until(lambda: steps.sink(broker).metrics.dead == 2)
+async def test_a_webhook_fails_through_a_restart_until_five_successes(tmp_path, chromium):
+    async with with_endpoint(Answer(), *[Answer(422)] * 3, workers=1) as (broker, _):
+        await steps.publish(broker, b"good", *[b"bad"] * 3)
+        await until(lambda: steps.sink(broker).metrics.dead == 3)
         await broker.restart()
-        assert "no delivery since the start: alerts" in await printed(broker, tmp_path, "health")
+        failed = "3 of its last 4 messages failed (HTTP 422)"
+        assert failed in await printed(broker, tmp_path, "health")
         history = await printed(broker, tmp_path, "history")
-        assert "sink alerts has 0 queued: failing, 2 dead letter(s), the newest" in history
+        assert failed in history
         assert ALL_CLEAR.lower() not in history
         async with visited(broker, tmp_path, chromium, "/#sinks") as (page, _):
-            await page.shows("failing: 2 dead letters, the newest", f"{SINKS} td.loss")
-            await page.shows("alerts is failing: 2 dead letters", ".verdict.loss")
-            await steps.publish(broker, b"good")
+            await page.shows(failed, f"{SINKS} td.loss")
+            await page.shows(f"alerts is failing: {failed}.", ".verdict.loss")
+            await steps.publish(broker, *[b"good"] * 5)
             await page.shows("ok", f"{SINKS} td.here")
 
 
-async def test_a_restarted_bridge_fails_until_a_success(remote, tmp_path, chromium):
+async def test_a_bridge_fails_through_a_restart_until_five_successes(remote, tmp_path, chromium):
     async with running(bridges=bridged(remote.port, *patterns("out/#"))) as edge:
         end = await remote.accept()
-        await steps.publish(edge, b"good", b"bad", topic=b"out/a")
+        await steps.publish(edge, b"good", *[b"bad"] * 3, topic=b"out/a")
         await answer(end, 1, 0)
-        await answer(end, 1, Reason.NOT_AUTHORIZED)
-        await until(lambda: bridge(edge).metrics.dead)
+        await answer(end, 3, Reason.NOT_AUTHORIZED)
+        await until(lambda: bridge(edge).metrics.dead == 3)
         await edge.restart()
         end = await remote.accept(present=True)
         async with visited(edge, tmp_path, chromium, "/#sinks") as (page, _):
-            await page.shows("up is failing: 1 dead letter, the newest", ".verdict.loss")
-            await steps.publish(edge, b"good", topic=b"out/a")
-            await answer(end, 1, 0)
+            await page.shows("up is failing: 3 of its last 4 messages failed", ".verdict.loss")
+            await page.act("Send again")
+            await page.shows("again: handed to the receiver, which can still refuse.", ".notices")
+            await steps.publish(edge, *[b"good"] * 5, topic=b"out/a")
+            await answer(end, 6, 0)
             await page.shows("ok", f"{SINKS} td.here")
 
 
@@ -108,7 +111,7 @@ async def test_a_bridge_links_its_dead_letters_until_they_are_deleted(remote, tm
         await answer(end, 12, Reason.NOT_AUTHORIZED)
         async with visited(edge, tmp_path, chromium, "/#sinks") as (page, _):
             await page.shows("12", f"{SINKS} a[href='#letters']")
-            await page.shows("every message is rejected", f"{SINKS} td.loss")
+            await page.shows("12 of its last 12 messages failed", f"{SINKS} td.loss")
             await edge.core.bridges.look()
             await edge.core.bridges.look()
             assert bridge(edge).trouble
@@ -155,7 +158,13 @@ async def test_mostly_silent_sources_get_no_all_clear(tmp_path, chromium):
         async with visited(broker, tmp_path, chromium) as (page, _):
             await page.shows("Most sources are silent: 2 of 3.", ".verdict")
             assert ALL_CLEAR not in await page.text(".need")
+            await page.shows("Check what they share", ".advice")
             await device.deliver(b"s/4", b"1")
+            await page.shows("Half of the sources are silent: 2 of 4.", ".verdict")
+            assert ALL_CLEAR not in await page.text(".need")
+            await page.click("Half of the sources are silent")
+            await page.comes_true("document.activeElement.id === 'silent'")
+            await device.deliver(b"s/5", b"1")
             await page.shows(ALL_CLEAR, ".verdict")
 
 
@@ -222,14 +231,13 @@ async def test_the_newest_letters_come_first_and_can_be_searched(broker, tmp_pat
 
     assert newest in await printed(broker, tmp_path, "outbox dead-letters --limit 1")
     assert await topics("") == await topics("--newest-first --search http") == ["Valve/7"]
-    assert await topics("--search secret") == []
+    assert await topics("--search secret") == ["Valve/7"]
     async with visited(broker, tmp_path, chromium, "/#letters") as (page, _):
         assert (await page.rows(LETTERS))[0][0] == newest
         await page.fill("letters", "valve")
         await page.lists(["Valve/7"], LETTERS)
-        await page.act("Send all again")
-        await page.shows("Send 502 dead letters for erp again?", QUESTION)
-        await page.shows("includes those that the search hides", QUESTION)
+        await confirm(page, "Send matching again", "1 dead letter for erp matching valve again?")
+        await page.shows("Queued 1 of 1 again")
 
 
 async def test_the_page_names_withheld_messages_and_their_account(tmp_path, chromium):
@@ -241,7 +249,7 @@ async def test_the_page_names_withheld_messages_and_their_account(tmp_path, chro
         await until(lambda: steps.sink(broker).metrics.dead and steps.sink(broker).metrics.done)
         await broker.core.sinks.report_withheld()
         async with visited(broker, tmp_path, chromium) as (page, _):
-            await page.shows("$sink/alerts withholds messages", ".verdict")
+            await page.shows("alerts withholds messages", ".verdict")
             await page.shows("outbox reissue --withheld alerts", "section:has(#problems)")
             await page.click("Delivery")
             await page.shows("1 withheld", f"{SINKS} td.warning")
@@ -249,3 +257,97 @@ async def test_the_page_names_withheld_messages_and_their_account(tmp_path, chro
                 await page.act(button)
                 await page.shows(f"account at http://127.0.0.1:{receiver.port}", QUESTION)
                 await page.act("Cancel", QUESTION)
+
+
+@asynccontextmanager
+async def former_vendor():
+    """The new account wants only `w`. It has 2 letters for the old one, and 2 withheld messages."""
+    async with with_endpoint(Answer(422), Answer(422), Answer(401), workers=1) as (
+        broker,
+        receiver,
+    ):
+        await steps.publish(broker, b"rejected", b"rejected", b"withheld", b"withheld")
+        await receiver.count(3)
+        await until(lambda: steps.sink(broker).metrics.dead == 2)
+        await broker.restart(sinks=hook(receiver, filters=("w",), headers={"X-Tenant": "other"}))
+        await steps.publish(broker, b"sunny", topic=b"w")
+        await until(
+            lambda: steps.sink(broker).metrics.dead == 2 and steps.sink(broker).metrics.done
+        )
+        await broker.core.sinks.report_withheld()
+        yield broker
+
+
+async def confirm(page, button, question):
+    await page.act(button)
+    await page.shows(question, QUESTION)
+    await page.act(button, QUESTION)
+
+
+async def test_a_resend_skips_the_former_account_until_it_is_confirmed(tmp_path, chromium):
+    async with (
+        former_vendor() as broker,
+        visited(broker, tmp_path, chromium, "/#letters") as (page, _),
+    ):
+        await confirm(page, "Send all again", "Send 4 dead letters for alerts again?")
+        await page.shows("Queued 0 of 4 again. Skipped 4 for which the present account has had no")
+        assert steps.sink(broker).metrics.done == 1
+        await confirm(page, "Send the skipped ones too", "They go to the present account at http")
+        await page.shows("Queued 4 of 4 again: 4 delivered.")
+
+
+@pytest.mark.parametrize(
+    ("button", "result"),
+    [("Send withheld", "Queued 2 of 2 again: 2 delivered."), ("Delete withheld", "Deleted 2 of 2")],
+)
+async def test_withheld_messages_have_buttons_of_their_own(button, result, tmp_path, chromium):
+    async with (
+        former_vendor() as broker,
+        visited(broker, tmp_path, chromium, "/#letters") as (page, _),
+    ):
+        await confirm(page, button, "2 withheld messages for alerts?")
+        await page.shows(result)
+        left = (await outbox.outbox_dead_letters(broker.core, queue="alerts"))["dead_letters"]
+        assert [one["said"] for one in left] == ["HTTP 422"] * 2
+
+
+async def test_only_the_confirmed_matching_letters_are_deleted(broker, tmp_path, chromium):
+    await add_letters(broker, ["order", *["valve"] * 501])
+    async with visited(broker, tmp_path, chromium, "/#letters") as (page, _):
+        await page.fill("letters", "valve")
+        await page.act("Delete matching")
+        await page.shows("Delete 501 dead letters for erp matching valve?", QUESTION)
+        await add_letters(broker, ["valve/later"])
+        await page.act("Delete matching", QUESTION)
+        await page.shows("Deleted 501 of 501 dead letters for erp.", ".notices")
+        await page.lists(["valve/later"], LETTERS)
+        await page.fill("letters", " ")
+        await confirm(page, "Delete all", "Delete 2 dead letters for erp?")
+        await page.shows("There are none.", LETTERS)
+
+
+@pytest.mark.parametrize(
+    ("status", "result"), [(200, "again: delivered."), (410, "again: failed again (HTTP 410).")]
+)
+async def test_a_single_resend_tells_its_result(status, result, tmp_path, chromium):
+    async with with_endpoint(Answer(422), Answer(status)) as (broker, _):
+        await steps.publish(broker, b"order")
+        async with visited(broker, tmp_path, chromium, "/#letters") as (page, _):
+            await page.act("Send again")
+            await page.shows(result, ".notices")
+
+
+@pytest.mark.parametrize(
+    ("kind", "headline"),
+    [
+        (ProblemKind.DELAYED_EXPIRED, "Delayed messages have expired"),
+        (ProblemKind.COMMANDS_RESTORED, "A restore has given up unsent commands."),
+    ],
+)
+async def test_a_past_loss_stands_below_present_trouble(kind, headline, broker, tmp_path, chromium):
+    broker.core.events.problems.note(kind, b"", "text", broker.clock.now_ms(), is_new=True)
+    for _ in range(8):
+        await broker.connect(b"kiosk")
+    async with visited(broker, tmp_path, chromium) as (page, _):
+        await page.shows("kiosk keeps being taken over.", ".verdict")
+        await page.shows(headline, ".also.loss")
