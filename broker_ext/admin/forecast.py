@@ -126,10 +126,10 @@ def _with_commands(broker: Broker, backlogs: dict[bytes, BacklogSize]) -> dict[b
 
     total = dict(backlogs)
     for device in [*heapq.nlargest(URGENT_MAX, queues, key=due), *backlogs.keys() & queues.keys()]:
-        if commands := queues[device].commands[: due(device)]:
+        if commands := due(device):
             messages, size, loses_ms = backlogs.get(device, BacklogSize(0, 0))
-            size += sum(one.size for one in commands)
-            total[device] = BacklogSize(messages + len(commands), size, loses_ms)
+            size += queues[device].size * commands // len(queues[device].commands)  # on average
+            total[device] = BacklogSize(messages + commands, size, loses_ms)
     return total
 
 

@@ -10,6 +10,9 @@ import { Missing } from "./shards.js";
 const REFRESH_MS = 2000;
 const OLD_MS = 5000; // an older value shows its age
 const PAUSE_FACTOR = 30; // together with the stream of updates, refreshes take at most a twentieth of the broker's time
+// With 10,000 offline sessions of one queued message each, `serve` used 0.3% of a core without a dashboard, 2.2% with
+// the overview open, and 2.9% with a search that reads all sessions. This is the CPU time in /proc/PID/stat over 15 to
+// 60 seconds, with SQLite and one tab of Chromium, on two busy cores of an AMD EPYC.
 const WORK_MS_MAX = 400; // a request does bounded work, so a slower request has waited for an outage
 const REQUEST_ROWS_MAX = 100;
 const SORTED_MAX = 5000; // sorting happens in the browser, which must first load the rows
