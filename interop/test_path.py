@@ -298,7 +298,7 @@ def test_an_attached_program_moves_to_another_host(terminals, tmp_path, monkeypa
             shutil.copy(file, other)
         with program_on_its_host(reader, terminals, start):
             assert kitchen.take(1) == [b"off"]
-            reader.follow(replicas.partition("```text")[0])
+            reader.follow(replicas)
             assert f" on {socket.gethostname()}" in reader.printed
             reader.follow(add_token)
             _, new_token = tokens.read_text().split()

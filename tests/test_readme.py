@@ -90,6 +90,10 @@ def configuration(text: str, folder: Path) -> dict[str, Any]:
     loaded = read_config(folder / "block.yaml")
     if text.startswith("# broker.yaml, under access"):
         loaded = {PLUGIN: {"access": {"password_file": "passwd", **loaded}}}
+    if "attach_token_file" in loaded:
+        loaded = {"admin": loaded}
+    if "admin" in loaded:
+        loaded = {PLUGIN: loaded}
     if not loaded.keys() & {"plugins", "listeners", "session_expiry_interval"}:
         loaded = {"plugins": loaded}
     return loaded
@@ -109,8 +113,8 @@ def named_files(tmp_path_factory):
     certificate, key = (path.read_text() for path in self_signed(folder))
     public = load_pem_private_key(key.encode(), None).public_key()
     contents = {
-        "ca.crt server.crt site-7.crt": certificate,
-        "server.key site-7.key": key,
+        "ca.crt mqtt.pem server.crt site-7.crt": certificate,
+        "mqtt.key server.key site-7.key": key,
         "issuer.pub": public.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode(),
         "hub.password upstream.password webhook.secret webhook.token": "sixteen-or-more-bytes",
         "acl": (ROOT / "interop" / "examples" / "fleet.acl").read_text(),

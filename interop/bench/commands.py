@@ -475,7 +475,7 @@ def main() -> None:
     )
     add("--checkout", type=Path, metavar="FOLDER", help="compare the CPU time with another version")
     add("--queued", type=int, default=1000, help="[1000]")
-    add("--blocked", type=int, default=50_000, help="or as many as a topic takes  [50000]")
+    add("--blocked", type=int, default=50_000, help="at most; a topic has a limit  [50000]")
     add("--finished", type=int, default=1_000_000, help="[1000000]")
     add("--rounds", type=int, default=3, help="of cpu, of queued and of each start  [3]")
     given = parser.parse_args()
