@@ -29,12 +29,19 @@ class ProgramFeeds:
         self._link = link
         self._clients: dict[int, InlineClient] = {}
         self._sent_timelines: dict[int, Timeline] = {}
+        self._taking: set[int] = set()
 
     async def answer(self, request: frames.LinkRequest) -> frames.LinkReply:
         """Return the reply. Raises as ``subscribe`` and its iteration do, and BadFrame."""
         match request:
             case frames.TakeRequest(feed):
-                return await self._take(feed)
+                if feed in self._taking:
+                    raise frames.BadFrame("a subscription asks for messages twice at a time")
+                self._taking.add(feed)
+                try:
+                    return await self._take(feed)
+                finally:
+                    self._taking.remove(feed)
             case frames.SubscribeRequest():
                 return await self._subscribe(request)
             case frames.UnsubscribeRequest(feed):
