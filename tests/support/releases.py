@@ -43,9 +43,18 @@ def unpacked_wheel(commit: str | None, folders: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def _extract(commit: str, folder: Path, *paths: str) -> None:
+def file_of(commit: str, path: str) -> str:
+    """Return the text of one file of a commit, or skip the test without the git history."""
+    return subprocess.check_output([*_git(commit), "show", f"{commit}:{path}"], encoding="utf-8")
+
+
+def _git(commit: str) -> list[str | Path]:
     git = ["git", "-C", os.environ.get("TESTS_REPOSITORY", ROOT)]
     if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", commit]):
         pytest.skip(f"it needs commit {commit} of the git history")
-    archive = subprocess.check_output([*git, "archive", commit, *paths])
+    return git
+
+
+def _extract(commit: str, folder: Path, *paths: str) -> None:
+    archive = subprocess.check_output([*_git(commit), "archive", commit, *paths])
     subprocess.run(["tar", "x"], cwd=folder, input=archive, check=True)

@@ -27,16 +27,19 @@ class Host:
     def of(cls, broker):
         return getattr(broker.core, "host", None) or cls(broker.core)
 
-    async def connect(self, link):
-        of_broker = self.attachments.admit(RELEASE, LinkPurpose.ATTACH)
+    async def connect(self, link, host="", address="", purpose=LinkPurpose.ATTACH):
+        """Connect a program's link, and return the broker's end."""
+        of_broker = self.attachments.admit(RELEASE, purpose, host, address)
         loop, ends = asyncio.get_running_loop(), socket.socketpair()
         await loop.connect_accepted_socket(lambda: of_broker, ends[0])
         await loop.connect_accepted_socket(lambda: link, ends[1])
+        return of_broker
 
-    async def start(self, function, name="app", filters=("s/#",), login=None, **options):
+    async def start(self, function, name="app", filters=("s/#",), login=None, on=(), **options):
+        """on: the name and the address of another host."""
         handlers = [Handler(name, filters, function, **options)] if function else []
         started_s = self._clock.monotonic() + next(self._starts) / 1e6  # the clock may stand still
-        program = AttachedProgram(self.connect, handlers, login, started_s)
+        program = AttachedProgram(lambda link: self.connect(link, *on), handlers, login, started_s)
         self.programs.append(program)
         await program.start()
         return program
