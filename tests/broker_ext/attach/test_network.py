@@ -130,7 +130,9 @@ def test_the_connection_is_taken_from_aiohttp_and_given_back(site, monkeypatch, 
     assert "Traceback" not in caplog.text
 
 
-@pytest.mark.parametrize("data", [b"\xff" * 12, b"\0\0\0\1" + bytes(8) + b"\xc1", bytes(1 << 17)], ids=len)
+@pytest.mark.parametrize(
+    "data", [b"\xff" * 12, b"\0\0\0\1" + bytes(8) + b"\xc1", bytes(1 << 17)], ids=len
+)
 def test_a_bad_frame_ends_only_its_connection(site, data, caplog):
     with site.serving(), started(site.program()) as program, site.websocket() as broken:
         with suppress(websockets.ConnectionClosedError):
