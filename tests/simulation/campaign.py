@@ -8,13 +8,16 @@ from tests.simulation.crowds import Crowd
 from tests.simulation.deployment import Single
 from tests.simulation.handlers.attached import Attached
 from tests.simulation.handlers.deployment import Hosted
+from tests.simulation.handlers.remote import Remote
 from tests.simulation.networked.bridges import Bridged
 from tests.simulation.networked.cluster import Cluster
 from tests.simulation.networked.shards import Shards
 from tests.simulation.plan import Plan
 from tests.simulation.shrink import shrink
 
-KINDS = {one.kind: one for one in (Single, Hosted, Attached, Crowd, Bridged, Shards, Cluster)}
+KINDS = {
+    one.kind: one for one in (Single, Hosted, Attached, Remote, Crowd, Bridged, Shards, Cluster)
+}
 """Each kind of deployment."""
 INEXACT_RULES = ("out-of-order", "wrong-sequence", "not-swept", "false-trace")
 """A long search often finds a rare inexactness of these rules, which loses no message."""

@@ -82,6 +82,14 @@ class Trouble(NamedTuple):
     begins: bool
 
 
+class LinkTrouble(NamedTuple):
+    """Like ``Trouble``, but only for the calls of a program on another host."""
+
+    at: float
+    what: str
+    begins: bool
+
+
 class Asked(NamedTuple):
     """An admin request that began at ``since`` has ended. Status 0 means no response."""
 
@@ -238,7 +246,8 @@ class CallEnded(NamedTuple):
     """A call has ended. A call that a kill interrupts has no such fact.
 
     result: "handled", "rejected" by ``reject()``, "wrongly rejected" by a bad release, "fatal" for
-        the process, "cancelled" by a stop, or the name of an exception.
+        the process, "cancelled" by a stop, "cut" or "long cut" off from the broker with a
+        process that returns, or the name of an exception.
     """
 
     at: float
@@ -274,6 +283,7 @@ class Timed(NamedTuple):
     result: "stored", "accepted" without a wait for the commit, "cancelled", "not pending", refused
         as "full" or "unavailable", or "interrupted" by the end of a process.
     call: the call of a handler that has asked for the change, which then has no result.
+    early_s: the broker may count the delay and the expiry from this long before ``since``.
     """
 
     at: float
@@ -282,10 +292,14 @@ class Timed(NamedTuple):
     delay: Delay | None
     result: str
     call: int = 0
+    early_s: float = 0
 
 
 class Command(NamedTuple):
-    """The arguments of ``send``. Another ``variant`` is another payload."""
+    """The arguments of ``send``. Another ``variant`` is another payload.
+
+    deadline: unless 0, the expiry is passed as a ``datetime``, which is this time of the world.
+    """
 
     device: str
     topic: str
@@ -293,6 +307,7 @@ class Command(NamedTuple):
     delay_s: float = 0
     response_topic: str = ""
     variant: int = 0
+    deadline: float = 0
 
 
 class Status(NamedTuple):
@@ -306,10 +321,12 @@ class Status(NamedTuple):
 class Requested(NamedTuple):
     """The program's call about the command ``id`` has ended. It began at ``since``.
 
-    verb: "send", "cancel", "status", "outcome", "reply", or "publish" for a plain message.
+    verb: "send", "cancel", "status", "outcome", "reply", "publish" for a plain message, or
+        "delay" for a delayed message on a topic of commands.
     result: "stored", "cancelled", "too late" for a cancel, "reported" with a status, "interrupted"
         by the end of its process, or that of an exception (``commands.program.ERRORS``).
     call: the call of a handler that has made the request, which then has no result.
+    early_s: as in ``Timed``.
     """
 
     at: float
@@ -320,6 +337,7 @@ class Requested(NamedTuple):
     result: str
     status: Status | None = None
     call: int = 0
+    early_s: float = 0
 
 
 class Skipped(NamedTuple):

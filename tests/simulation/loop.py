@@ -146,6 +146,9 @@ class Loop(ControlledLoop):
         sock.open(protocol)
         return sock, protocol
 
+    async def create_connection(self, protocol_factory, *, sock, **_tls):
+        return await self.connect_accepted_socket(protocol_factory, sock)
+
     def call_exception_handler(self, context):
         process = CURRENT.get()
         if process is None and "handle" in context:

@@ -15,6 +15,9 @@ from typing import NamedTuple
 
 import pytest
 
+from broker_ext.attach.errors import BrokerUnavailable, RequestNotApplied
+from broker_ext.attach.frames import CallReply
+from broker_ext.attach.link import LinkLost
 from tests.simulation.oracle.command_calls import LOCKS
 
 
@@ -144,6 +147,45 @@ def _take_any_reply(replied, devices, message):
     return any(replied(devices, message._replace(origin=one.encode())) for one in LOCKS)
 
 
+def _publish_at_any_obstacle(_, devices, queue, one):
+    queue.passed = one.due_ms, one.number
+    devices._router.waiting.publish_through(one.topic, one)
+
+
+def _pass_the_earlier_ones(publish_due, waiting, topic, now_ms, last=None):
+    if last is None:
+        publish_due(waiting, topic, now_ms)
+    else:
+        waiting.discard(topic, last)
+        waiting.publishers[type(last)](last)
+
+
+def _renew_the_deadline(add, commands, command_id, due_ms, expires_ms, **named):
+    add(commands, command_id, due_ms, max(expires_ms, due_ms + 1000), **named)
+
+
+def _count_from_the_arrival(stamp, request, *args):
+    stamp(request, *args)
+    if hasattr(request, "called_s"):
+        request.called_s = None
+
+
+async def _take_the_loss_for_success(ask, link, request, kind):
+    try:
+        return await ask(link, request, kind)
+    except LinkLost:
+        if kind is not CallReply:
+            raise
+    return CallReply(None)
+
+
+async def _deny_the_doubt(change, *args):
+    try:
+        return await change(*args)
+    except BrokerUnavailable as error:
+        raise RequestNotApplied(str(error)) from None
+
+
 MUTATIONS = {
     "suback-precedes-its-commit": Mutation(
         "broker_ext.sessions.subscriptions.Subscriptions._save",
@@ -269,6 +311,82 @@ MUTATIONS = {
         _let_newer_messages_pass,
         "overtaken",
         "commands",
+    ),
+    "command-misses-a-wake-up": Mutation(
+        "broker_ext.commands.devices.CommandDevices._access_changed",
+        lambda *_: None,
+        "missed-wake-up",
+        "commands",
+    ),
+    "command-does-not-wait-for-a-subscribe": Mutation(
+        "broker_ext.commands.devices.CommandDevices._try",
+        _publish_at_any_obstacle,
+        "false-status",
+        "commands",
+    ),
+    "command-does-not-wait-for-room": Mutation(
+        "broker_ext.commands.devices.CommandDevices._has_room",
+        lambda *_: True,
+        "false-status false-cancel",
+        "commands",
+    ),
+    "sent-command-outlives-its-backlog": Mutation(
+        "broker_ext.commands.devices.CommandDevices._end_unheld",
+        lambda *_: None,
+        "stays-sent",
+        "commands",
+    ),
+    "delayed-message-overtakes-a-command": Mutation(
+        "broker_ext.routing.waiting.WaitingMessages.publish_due",
+        _pass_the_earlier_ones,
+        "overtaken",
+        "commands",
+    ),
+    "late-repeat-gets-a-new-deadline": Mutation(
+        "broker_ext.commands.service.CommandService.add", _renew_the_deadline, "expired", "commands"
+    ),
+    "forgotten-id-is-called-dropped": Mutation(
+        "broker_ext.commands.service.CommandService._knows_ids_since",
+        lambda *_: 0,
+        "false-status",
+        "commands,restore",
+    ),
+    "move-gives-up-its-commands": Mutation(
+        "broker_ext.commands.service.is_same_lineage",
+        lambda _, first, second: first == second,
+        "false-status",
+        "commands",
+    ),
+    "cut-call-is-acknowledged": Mutation(
+        "broker_ext.attach.link.ProgramLink.ask",
+        _take_the_loss_for_success,
+        "lost lost-answer",
+        kind="remote",
+    ),
+    "cut-counts-as-a-crash": Mutation(
+        "broker_ext.handlers.crashes.CrashCounts._take_back",
+        lambda *_: None,
+        "out-of-order false-dead-letter",
+        kind="remote",
+    ),
+    "crash-counts-as-a-cut": Mutation(
+        "broker_ext.attach.attachments.Attachments._recognize",
+        lambda recognize, attachments, program, _: recognize(attachments, program, "any process"),
+        "crash-loop not-postponed",
+        kind="remote",
+    ),
+    "long-call-is-cut-for-ever": Mutation(
+        "broker_ext.attach.cuts.CutCalls.check", lambda *_: None, "cut-loop", kind="remote"
+    ),
+    "expiry-counts-from-a-late-arrival": Mutation(
+        "broker_ext.attach.remote._stamp", _count_from_the_arrival, "expired", "commands", "remote"
+    ),
+    "call-in-doubt-is-called-unapplied": Mutation(
+        "broker_ext.attach.remote.RemoteBroker._change",
+        _deny_the_doubt,
+        "false-command false-status false-delay",
+        "commands",
+        "remote",
     ),
     "handler-acknowledges-before-its-output": Mutation(
         "broker_ext.inline.publishing.LocalPublisher.publish",

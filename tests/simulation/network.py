@@ -41,6 +41,10 @@ class Endpoint(asyncio.Transport):
         protocol.connection_made(self)
         self._soon(self._read)
 
+    def set_variable(self, variable, value):
+        """Set a context variable for all that received bytes cause."""
+        self._context.run(variable.set, value)
+
     def _soon(self, function, *args):
         self.network.loop.call_soon(function, *args, context=self._context)
 

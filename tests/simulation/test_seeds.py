@@ -13,6 +13,7 @@ SEEDS = {
     "single": 400,
     "handlers": 223,
     "attached": 32,
+    "remote": 48,
     "crowd": 16,
     "bridge": 140,
     "shards": 75,
@@ -59,12 +60,22 @@ def test_timers_keep_their_promises_through_faults(simulate):
 @pytest.mark.timeout(1800)
 @pytest.mark.promise("P25")
 @pytest.mark.parametrize(
-    ("kind", "last"), [("single", 160), ("handlers", 20), ("attached", 10), ("cluster", 15)]
+    ("kind", "last"),
+    [("single", 160), ("handlers", 20), ("attached", 10), ("remote", 10), ("cluster", 15)],
 )
 def test_commands_keep_their_promise_through_faults(simulate, kind, last):
     _, printed = simulate(f"1-{last}", "--kind", kind, "--having", "commands", "--reach")
     assert re.search(r"^0 of \d+ worlds failed", printed, re.MULTILINE), printed
     assert re.search(r"[1-9]\d* +send: repeated after a start", printed), printed
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(1800)
+@pytest.mark.promise("P26")
+def test_a_program_on_another_host_keeps_its_promise_through_cuts(simulate):
+    _, printed = simulate("4-12", "--kind", "remote", "--reach")
+    assert re.search(r"^0 of \d+ worlds failed", printed, re.MULTILINE), printed
+    assert re.search(r"[1-9]\d* +link: cut$", printed, re.MULTILINE), printed
 
 
 @pytest.mark.campaign

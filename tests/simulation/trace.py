@@ -78,6 +78,7 @@ def _sentence(fact, links):
         kinds.Up: lambda: "the broker serves",
         kinds.Down: lambda: f"the broker is {fact.how}",
         kinds.Trouble: lambda: fact.what if fact.begins else f"no longer: {fact.what}",
+        kinds.LinkTrouble: lambda: fact.what if fact.begins else f"no longer: {fact.what}",
         kinds.Denied: lambda: f"the ACL denies {list(fact.rules)}",
         kinds.Restored: lambda: f"the store is restored from {fact.made:.4f}",
         kinds.Copied: lambda: "the store is restored, with everything",

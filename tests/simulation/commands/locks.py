@@ -5,12 +5,28 @@ from tests.simulation.clients import SECRET
 from tests.simulation.oracle.command_calls import REPLIES
 from tests.simulation.timers.devices import Device
 
+BIRTHS = "$due/births"
+
 
 class Lock(Device):
     """Replies to each command that has a Response Topic, with the QoS of its trait ``replies``."""
 
     def __init__(self, world, name, traits):
         super().__init__(world, name, {"replies": None} | traits)
+        self._subscribes_after_s = 0
+
+    def announce(self, subscribes_after_s):
+        """Begin a new session with a birth message, and subscribe only later, as Tasmota does."""
+        self._subscribes_after_s = subscribes_after_s
+        self.connect(clean=True)
+        self.publish(f"{BIRTHS}/{self.name}", qos=0)
+
+    def listen(self):
+        delay_s, self._subscribes_after_s = self._subscribes_after_s, 0
+        if delay_s:
+            self.world.loop.later(delay_s, super().listen)
+        else:
+            super().listen()
 
     def reply(self, command_id, topic, qos=1):
         """Reply to a command, which may be that of another device."""

@@ -2,12 +2,14 @@
 
 import asyncio
 import os
+from datetime import UTC, datetime
 
 from broker_ext import CommandConflict, DurableBroker
 from broker_ext.hosting.broker import _Instance
 from storage.api.errors import StoreFull, StoreUnavailable
 from tests.simulation.clients import SECRET
 from tests.simulation.facts import Command, Requested, Status
+from tests.simulation.machine import START_S
 from tests.simulation.oracle.command_calls import LOCKS, REPLIES, REPLY_WAIT_S, topic_of
 
 ERRORS = {
@@ -33,10 +35,11 @@ def _public(broker):
 def _arguments(command_id, command):
     """The leading space tells the common rules that no client has published the payload."""
     payload = b" %s %d %s" % (command_id.encode(), command.variant, SECRET)
+    date = datetime.fromtimestamp(START_S + command.deadline, UTC)
     return (command.device, payload), {
         "id": command_id,
         "topic": command.topic,
-        "expiry": command.expiry_s,
+        "expiry": date if command.deadline else command.expiry_s,
         "delay": command.delay_s,
         "response_topic": command.response_topic or None,
     }
@@ -49,8 +52,10 @@ async def _perform(broker, verb, command_id, command):
             arguments, options = _arguments(command_id, command)
             await broker.send(*arguments, **options)
             return "stored", None
-        case "publish":
-            await broker.publish(command.topic, b" %s %s" % (command_id.encode(), SECRET), qos=1)
+        case "publish" | "delay":
+            payload = b" %s %s" % (command_id.encode(), SECRET)
+            delay_s = command.delay_s if verb == "delay" else None
+            await broker.publish(command.topic, payload, qos=1, delay=delay_s)
             return "stored", None
         case "cancel":
             return "cancelled" if await broker.cancel(id=command_id) else "too late", None
@@ -64,13 +69,13 @@ async def _perform(broker, verb, command_id, command):
 def call(world, process, broker, verb, command_id, command=None):
     """Let a process begin a call."""
     since = world.facts.tick()
-    is_open = True
+    is_open, early_s = True, world.deployment.clock_error_s()
 
     def note(result, status=None):
         nonlocal is_open
         if is_open:
             is_open = False
-            world.facts.add(Requested, since, verb, command_id, command, result, status)
+            world.facts.add(Requested, since, verb, command_id, command, result, status, 0, early_s)
 
     async def work():
         try:

@@ -1,11 +1,16 @@
 """Adds the feature ``commands`` to a finished script."""
 
 from tests.simulation.oracle.command_calls import AUDITOR, LOCKS, REPLIES, topic_of
+from tests.simulation.oracle.timeline import GRACE_S, QUIET_S
 from tests.simulation.plan import Step
 from tests.simulation.timers.script import AddedScript
 
 RETURN_S = 0.3
 """How often a lock that wants to be online tries to connect."""
+IDLE_S = QUIET_S + 0.8
+"""After this time, a lock that has returned has had all that the broker is going to send."""
+BACKLOG_MAX = 60
+"""Far more than the commands of a world, which the rules for limits cannot count."""
 
 
 class CommandScript(AddedScript):
@@ -14,12 +19,14 @@ class CommandScript(AddedScript):
     def write(self):
         chance, has = self.chance, self.script.has
         self._sent = {}
+        is_single = self.plan.kind == "single"
+        resumes = "on_generation_change" not in self.plan.options
         for lock in LOCKS:
             traits = {
                 "listens": [[f"{topic_of(lock)}/#", chance.choice([0, 1, 1, 1, 1, 2, 2, 2])]],
                 "replies": chance.choice([None, 0, 1, 1, 2]),
                 "expiry_s": 0 if self.maybe(0.25) else 3600,
-                "window": chance.choice([0, 0, 1]),
+                "window": chance.choice([0, 1, 1, 2]),
             }
             self.listen(lock, traits, chance.choice([RETURN_S, RETURN_S, 4]))
         if self.maybe(0.6):
@@ -34,6 +41,13 @@ class CommandScript(AddedScript):
             self.overtake: 3,
             self.look_online: 2,
             self.forge: 2,
+            self.answer_birth: 3,
+            self.visit: 3,
+            self.order_with_delays: 3,
+            self.repeat_late: 2 * (not has("clock")),
+            self.lose_backlog: 3,
+            self.deny: 3 * is_single,
+            self.move_store: 2 * (is_single and resumes and not has("followers")),
             self.restore: 4 * has("restore"),
             self.ask_handlers: 12 * bool(self.plan.handlers),
         }
@@ -53,6 +67,8 @@ class CommandScript(AddedScript):
             "expiry_s": chance.choice([1, 3, 12, 12]),
             "delay_s": chance.choice([0, 0, 0, 0, 0.5, 3]),
         }
+        if self.maybe(0.3) and not self.script.has("clock"):
+            command["is_dated"] = True
         if self.maybe(0.5):
             is_shared = is_5 and self.maybe(0.5)
             command["response_topic"] = REPLIES if is_shared else f"{REPLIES}/{command_id}"
@@ -192,6 +208,115 @@ class CommandScript(AddedScript):
         self.add(other, "reply", 0.1, command_id=command["command_id"], topic=topic)
         self._ask("status", command, 0.2)
         self._return(lock, 0.1)
+
+    def _ask_all(self, commands, after_s=0.1):
+        for at, command in enumerate(commands):
+            self._ask("status", command, 0 if at else after_s)
+
+    def answer_birth(self, lock):
+        """Commands come between the lock's CONNECT and its SUBSCRIBE."""
+        if self.maybe(0.3):
+            self.fault()
+        after_s = self.chance.choice([self._soon(), self._soon(), 0.2, 2]) or 0.001
+        if self.maybe(0.3):
+            self.add(lock, "unsubscribe", filters=[f"{topic_of(lock)}/#"])
+            commands = [self._send(lock, 0.1, delay_s=0, expiry_s=12)]
+            self._ask_all(commands)
+            self.add(lock, "listen", after_s)
+        else:
+            self.add(lock, "announce", subscribes_after_s=after_s)
+            commands = [self._send(lock, delay_s=0) for _ in range(self.chance.choice([1, 3]))]
+            self._ask_all(commands)
+        self._ask_all(commands, after_s + IDLE_S)
+
+    def visit(self, lock):
+        """More commands wait than the lock's window takes. It visits briefly, and then stays."""
+        self._leave(lock)
+        self.script.wait(self.chance.choice([0.1, GRACE_S]))
+        given = {"topic": topic_of(lock), "delay_s": 0, "expiry_s": 12}
+        commands = [self._send(lock, 0.05, **given) for _ in range(self.chance.choice([3, 5]))]
+        self.add(lock, "connect", 0.1, pace=self.chance.choice(["prompt", *["withholding"] * 3]))
+        self._ask_all(commands)
+        self._follow_up(commands[-1])
+        if self.maybe(0.5):
+            self.add(lock, "pace", 0.1, pace="prompt")
+        else:
+            self._leave(lock)
+        self._return(lock, 0.1)
+        self._ask_all(commands, IDLE_S)
+
+    def deny(self, lock):
+        """The ACL denies the lock's subscription, or one of its topics, for a while."""
+        self.plan.options.setdefault("access", {"acl_file": "acl"})
+        denied = topic_of(lock) + self.chance.choice(["/#", "/light"])
+        self.add("operator", "deny", rules=[[lock, denied]])
+        self.script.wait(self.chance.choice([self._soon(), 0.2, 2.2]))
+        topics = [f"{topic_of(lock)}/light", topic_of(lock)][: self.chance.choice([1, 2])]
+        commands = [self._send(lock, topic=topic, delay_s=0) for topic in topics]
+        self._ask_all(commands)
+        if self.maybe(0.3):
+            self.chance.choice([self.fault, lambda: self.add(lock, "connect")])()
+        elif self.maybe(0.2):
+            self.publish_plain(lock, topics[0], 0.1)
+        self.add("operator", "deny", self.chance.choice([0.2, 1.5]), rules=[])
+        self._ask_all(commands, GRACE_S + IDLE_S)
+
+    def order_with_delays(self, lock):
+        """Commands and delayed messages of one topic become due together, or during a fault."""
+        chance, topic = self.chance, topic_of(lock)
+        if self.maybe(0.7):
+            self._leave(lock)
+        delays_s = chance.choice([[0], [0, 0.5], [0.5, 1]])
+        for _ in range(chance.choice([1, 2])):
+            self._send(lock, topic=topic, delay_s=chance.choice(delays_s), expiry_s=12)
+            message = {"device": lock, "topic": topic, "delay_s": chance.choice(delays_s)}
+            self.step(chance.choice([0, self._soon(), 0.1]), "publish", message)
+        if self.maybe(0.5):
+            self.add("operator", chance.choice(["kill", "stop"]), 0.1, down_s=1.5)
+        self._return(lock, chance.choice([0.1, 2]))
+
+    def repeat_late(self, lock):
+        """An order comes again after its deadline, and perhaps after its id is forgotten."""
+        if restores := self.maybe(0.7, "restore"):
+            self.add("operator", "back_up", 0.1)
+        command = self._send(lock, expiry_s=1, delay_s=0, is_dated=True)
+        if restores:
+            self.add("operator", "restore", 0.3)
+        may_forget = "keep_commands_for" in self.plan.options
+        self.step(16 if may_forget else self.chance.choice([self.near(1), 2]), "send", command)
+        self._ask("status", command, 0.1)
+
+    def lose_backlog(self, lock):
+        """A plain message moves commands into the lock's backlog, which then loses them."""
+        self._leave(lock)
+        topic, options = topic_of(lock), self.plan.options
+        commands = [self._send(lock, topic=topic, delay_s=0, expiry_s=12)]
+        self.publish_plain(lock, topic, 0.1)
+        self._ask_all(commands)
+        causes = ["forget", "clean start", *["latest", "limit"] * (self.plan.kind == "single")]
+        match self.chance.choice(causes):
+            case "forget":
+                self.add("operator", "ask", name="forget", client_id=lock)
+            case "clean start":
+                self.add(lock, "connect", clean=True)
+            case "latest":
+                options["filters"] = options.get("filters", {}) | {topic: {"keep": "latest"}}
+            case "limit":
+                options["max_held_messages"] = BACKLOG_MAX
+                self.add(self.sender, "publish", 0.1, topic=f"{topic}/news", count=BACKLOG_MAX + 1)
+        self._ask_all(commands, IDLE_S)
+        self._return(lock, 0.1)
+        self._ask_all(commands, IDLE_S)
+
+    def move_store(self, lock):
+        """Commands wait through a planned move, and are repeated after it."""
+        self._leave(lock)
+        commands = [self._send(lock, expiry_s=12) for _ in range(self.chance.choice([1, 2]))]
+        self.add("operator", "move_store")
+        self.script.wait(0.6)
+        self._follow_up(commands[0])
+        self._return(lock, 0.1)
+        self._ask_all(commands, IDLE_S)
 
     def restore(self, lock):
         if self.maybe(0.7):

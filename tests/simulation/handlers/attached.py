@@ -32,7 +32,7 @@ TRANSIT_S = 0.0005
 QUICK_RETURN = {"broker_ext.attach.attachments.RETURN_S": 0.25}
 
 
-class _Releases(Program):
+class Releases(Program):
     """Two processes overlap during a deploy, and each has its own release."""
 
     def _release_of(self, name):
@@ -44,15 +44,18 @@ class Attached(Hosted):
 
     kind = "attached"
     states = ("program killed", "program stopped", "standby")
+    attach = True
+    program_type = Releases
 
     def __init__(self, world):
         super().__init__(world)
-        self._program = _Releases(world, self.kill_program)
+        self._program = self.program_type(world, self.kill_program)
         for traits in self._program.handlers.values():
             traits["is_attached"] = True
         self.node.before_start = lambda _: self._mark(Started, self._program.running)
         self._sockets = Network(world.loop, world.plan.chance("control socket"), SOCKET_S)
         world.loop.network = world.network
+        self._host = self.node.machine
         self._processes = []
         """The process that has or gets the handlers is first, and a standby may follow."""
         self._has_attached = False
@@ -89,7 +92,7 @@ class Attached(Hosted):
     # ------------------------------------------------------------------------------ the program
 
     def _start_program(self):
-        process = Process(self.world.loop, self.node.machine)
+        process = Process(self.world.loop, self._host)
         process.release, process.connect = self._program.release, self._connect
         process.must_stop, process.broker = asyncio.Event(), None
         self._processes.append(process)
@@ -103,7 +106,7 @@ class Attached(Hosted):
             self._mark(Up, self.node.options)
 
     async def _run(self, process):
-        broker = DurableBroker(self.node.data, attach=True)
+        broker = DurableBroker(self.node.data, attach=self.attach)
         self._program.add_to(broker)
         try:
             await broker.__aenter__()
@@ -139,7 +142,7 @@ class Attached(Hosted):
             seen = {(one.handler, one.id) for one in self._facts[known:] if type(one) is Called}
             is_call = type(request) is CallRequest and not request.is_replay
             if is_call and (request.name, request.deliveries[0][0]) not in seen:
-                self._unseen += self._crashed_call(request, sent)
+                self._unseen += self._unseen_call(request, sent, "fatal")
 
         try:
             return await ask(request, kind)
@@ -150,13 +153,13 @@ class Attached(Hosted):
             self.world.loop.later(TRANSIT_S, note)
             raise
 
-    def _crashed_call(self, request, at):
+    def _unseen_call(self, request, at, result):
         numbered = {next(self._program._numbers): one for one in request.deliveries}
         for number, (message_id, entry, _, _, dup, sequence) in numbered.items():
             key, topic = entry.payload.decode().split()[0], entry.topic.decode()
             fields = topic, min(entry.qos, 1), message_id, entry.origin.decode(), sequence, dup
             yield Called(at, number, request.name, key, *fields, tuple(numbered))
-            yield CallEnded(at, number, "fatal")
+            yield CallEnded(at, number, result)
 
     def _mark_end(self, how):
         self._facts.add(Noted, f"the program is {how}")

@@ -5,6 +5,7 @@ from math import inf
 from typing import NamedTuple
 
 from tests.simulation.facts import Called, CallEnded, LossTold, Replayed, Started
+from tests.simulation.handlers.cuts import CUTS
 from tests.simulation.oracle.dead_letters import PAGE
 from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import GRACE_S
@@ -84,7 +85,7 @@ class HandlerCalls:
         return Call(got, end.at, end.result, self._meaning(got, end), uptime_s)
 
     def _meaning(self, got, end):
-        if end.result in ("handled", "rejected", "wrongly rejected", "fatal", "cancelled"):
+        if end.result in ("handled", "rejected", "wrongly rejected", "fatal", "cancelled", *CUTS):
             return end.result.removeprefix("wrongly ")
         if self._is_stopping(end.at, STOPPING_S):
             return "kept"

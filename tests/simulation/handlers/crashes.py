@@ -3,6 +3,7 @@
 from math import inf
 
 from tests.simulation.handlers import exemptions
+from tests.simulation.handlers.cuts import CUTS
 from tests.simulation.handlers.program import HOUR_S, MINUTE_S
 from tests.simulation.oracle.timeline import GRACE_S, first_free
 
@@ -55,7 +56,8 @@ def _with_crashes_before(calls):
     in_a_row = 0
     for call in calls:
         yield call, in_a_row
-        in_a_row = in_a_row + 1 if call.has_crashed else 0
+        if call.meaning not in CUTS:
+            in_a_row = in_a_row + 1 if call.has_crashed else 0
 
 
 def _may_be_uncounted(evidence, handler, call):

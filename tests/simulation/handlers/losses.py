@@ -6,7 +6,7 @@ A world with ``max_dead_letters`` counts each dead letter with an exception as a
 from math import inf
 
 from tests.simulation.facts import Copied, LossTold
-from tests.simulation.handlers import crashes, exemptions
+from tests.simulation.handlers import crashes, cuts, exemptions
 from tests.simulation.oracle.limits import ENFORCED_S, backlog_of
 
 LIMITS = {
@@ -103,7 +103,9 @@ def of_surplus(evidence, handler, at):
 def _of_dead_letter(evidence, handler, calls):
     if any(one.result.endswith("rejected") for one in calls):
         return exemptions.REJECTS_TRIMMED
-    has_failed = any(one.meaning in ("rejected", "failed") for one in calls)
+    has_failed = cuts.may_have_failed(calls) or any(
+        one.meaning in ("rejected", "failed") for one in calls
+    )
     may_be_dead = has_failed or crashes.may_be_blamed(calls) or handler.was_mistyped(inf)
     is_told = _is_told_after(evidence, handler, 0)  # a world is shorter than an hour
     return exemptions.LETTERS_TRIMMED if may_be_dead and is_told else None

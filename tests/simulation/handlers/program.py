@@ -35,6 +35,8 @@ RECEIVER = "receiver"
 REPLAYED_ANSWERS = "answer/replayed"
 HANG_S = 7.0
 """Longer than a stop waits for a call."""
+LONG_S = 1.8
+"""Longer than a proxy leaves a connection open."""
 MINUTE_S, HOUR_S = 1.5, 5.0
 """What a world uses for the minute and the hour of uptime that a postponed message waits for."""
 
@@ -61,6 +63,7 @@ class Program:
     unwanted: each call rejects the message.
     flaky: the first call raises RuntimeError.
     slow: the first call hangs.
+    long: each call takes LONG_S.
     fatal: each call that gets this far ends the process.
     delay:KEY:SECONDS, cancel:KEY: each call delays a message or cancels one, before it may fail.
     send:ID:SECONDS, recall:ID: the same for a command.
@@ -165,10 +168,7 @@ class Program:
     async def _work(self, plugin, name, unsettled):
         """Handle the messages of a call, and remove the rejected messages from the dictionary."""
         traits, release = self.handlers[name], self._release_of(name)
-        if [one for one in unsettled.values() if self._meets_first(name, one, "slow")]:
-            await asyncio.sleep(HANG_S)
-        elif traits["call_s"]:
-            await asyncio.sleep(traits["call_s"] * self._chance.random())
+        await self._take_time(name, unsettled.values())
         for number, message in list(unsettled.items()):
             flaws = message.payload.decode().split()[2:]
             # These answers must not be published if the call fails below. The leading space tells
@@ -195,6 +195,14 @@ class Program:
             key = message.payload.split()[0]
             await plugin.publish(f"out/{name}", key + b" " + SECRET, **traits["output"])
         return "handled"
+
+    async def _take_time(self, name, messages):
+        if [one for one in messages if self._meets_first(name, one, "slow")]:
+            await asyncio.sleep(HANG_S)
+        elif any(b"long" in one.payload.split() for one in messages):
+            await asyncio.sleep(LONG_S)
+        elif call_s := self.handlers[name]["call_s"]:
+            await asyncio.sleep(call_s * self._chance.random())
 
     def _meets_first(self, name, message, flaw):
         """Whether a message has a flaw that a handler meets for the first time."""

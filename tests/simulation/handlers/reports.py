@@ -1,6 +1,6 @@
 """Checks a handler's dead letters, `trace` and backlog against the calls of its function."""
 
-from tests.simulation.handlers import crashes, losses
+from tests.simulation.handlers import crashes, cuts, losses
 from tests.simulation.handlers.calls import offset_of
 from tests.simulation.handlers.program import mistyped
 from tests.simulation.oracle.timeline import matches
@@ -67,6 +67,9 @@ def _reasons(handler, calls):
             yield "rejected", "reject()" if call.result == "rejected" else call.result
     for call in _last_attempts(handler, calls):
         yield "unexpected", call.result
+    if cuts.may_have_failed(calls):
+        yield "unexpected", "CallCutOff"
+        yield from (("unexpected", one.result) for one in calls if one.meaning == "failed")
     if crashes.may_be_blamed(calls):
         yield "rejected", "ProcessEnded"
 

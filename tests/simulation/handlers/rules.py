@@ -4,7 +4,7 @@ from itertools import combinations, pairwise
 from math import inf
 
 from tests.simulation.facts import Called, CallEnded
-from tests.simulation.handlers import crashes, exemptions, losses
+from tests.simulation.handlers import crashes, cuts, exemptions, losses
 from tests.simulation.handlers.calls import offset_of
 from tests.simulation.handlers.program import COLLECTOR
 from tests.simulation.oracle import manual
@@ -315,11 +315,13 @@ def _order(evidence, handler, earlier, later):
         return
     old, new = handler.by_key[earlier.key], handler.by_key[later.key]
     has_failed = any(one.meaning in ("failed", "rejected") for one in old)
-    if has_failed or crashes.may_be_postponed(evidence, old):
+    if has_failed or cuts.may_have_failed(old) or crashes.may_be_postponed(evidence, old):
         return
     if evidence.time.restores or handler.may_be_reissued(earlier.sent, old[-1].got.at):
         return
-    is_kept = not earlier.qos and any(one.has_crashed for one in old[:-1])  # only if attached
+    is_kept = not earlier.qos and any(
+        one.has_crashed or one.meaning in cuts.CUTS for one in old[:-1]
+    )  # only if attached
     if evidence.grants(exemptions.CHANGED_PLACES if is_kept else None):
         return
     if _is_kept_behind_retry(evidence, handler, earlier):

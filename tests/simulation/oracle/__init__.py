@@ -32,6 +32,7 @@ delayed     delayed messages, their replacements and their cancels
 silence     the reports of active and silent sources
 waiting     the order of a topic with overdue messages or queued commands
 command_calls       the calls and arrivals of each id of ``send``
+command_devices     when the device of a command could take it
 program_commands    the commands of ``send``, and their status
 withheld    the topics that each URL of a webhook gets
 """

@@ -4,7 +4,7 @@ import base64
 from collections import Counter, defaultdict
 from math import inf
 
-from tests.simulation.facts import Requested, Timed
+from tests.simulation.facts import Denied, Requested, Timed
 from tests.simulation.oracle import manual
 from tests.simulation.oracle.backlogs import LIMITS, SINK
 from tests.simulation.oracle.events import watcher
@@ -87,8 +87,9 @@ class _Counters:
         most["rejected"] += sum(one.is_rejected and not one.packet.payload for one in arrivals)
         most["expired"] += sum(bool(one.delay and one.delay.expiry_s) for one in evidence.of(Timed))
         published = [one for one in evidence.of(Requested) if one.command]
-        for name in ("expired", "rejected", SESSIONS):  # for a device, and for the auditor
-            most[name] += 2 * len(published)
+        reasons = ["expired", "rejected", SESSIONS, *["forbidden"] * bool(evidence.of(Denied))]
+        for name in reasons + ["superseded"] * any(self._time.values("filters")):
+            most[name] += 2 * len(published)  # for a device, and for the auditor
         evidence.reached["drop counted"] += bool(least)
         for name in dict.fromkeys(COUNTERS.values()):
             if not least[name] <= counted[name] <= most[name]:

@@ -17,8 +17,10 @@ AUDITOR = "auditor"
 REPLIES = "$due/replies"
 REPLY_WAIT_S = 5
 ROUNDING_S = 0.002
+TIMER_S = 0.1
+"""Without trouble, the broker notices a due time or an expiry within this time."""
 KEEP_S = 86_400
-"""The default of ``keep_commands_for``."""
+"""The least time without ``keep_commands_for``."""
 _WITHOUT_EFFECT = ("conflict", "full", "unavailable", "not found", "too late")
 
 
@@ -42,7 +44,8 @@ class Call(NamedTuple):
     @classmethod
     def of(cls, time, fact):
         """For a call that no handler has made."""
-        end = time.by(fact.at) if fact.result in ("interrupted", "no broker") else fact.at
+        is_in_doubt = fact.result in ("interrupted", "no broker")
+        end = time.of_program.by(fact.at) if is_in_doubt else fact.at
         is_certain = fact.result in ("stored", "cancelled")
         return cls(fact, fact.since, end, is_certain, fact.result in _WITHOUT_EFFECT)
 
@@ -75,8 +78,11 @@ class Life:
         if self.command:
             latest = min(max(one.counted_from for one in self.firsts), self.stored)
             delay_s, expiry_s = self.command.delay_s, self.command.expiry_s
-            self.due = self.begin + delay_s - ROUNDING_S, latest + delay_s + ROUNDING_S
+            earliest = min(one.begin - one.fact.early_s for one in self.sends)
+            self.due = earliest + delay_s - ROUNDING_S, latest + delay_s + ROUNDING_S
             self.expired = self.due[0] + expiry_s, self.due[1] + expiry_s
+            if deadline := self.command.deadline:
+                self.expired = deadline - ROUNDING_S, deadline + ROUNDING_S
 
     def __str__(self):
         return f"command {self.id}"
@@ -99,13 +105,18 @@ def replies_by_id(evidence):
     return replies
 
 
+def keep_s(time):
+    """Return how long after its expiry an id is certainly remembered."""
+    return time.lowest("keep_commands_for", default=KEEP_S)
+
+
 def lives(time, calls, arrivals):
     """Yield the lives of one id. What follows an uncertain end of a life is left out."""
     life = Life(calls, arrivals, inf)
     if life.command is None:
         yield life
         return
-    forgotten = life.expired[0] + time.lowest("keep_commands_for", default=KEEP_S)
+    forgotten = max(life.expired[0], life.begin) + keep_s(time)
     restores = time.restores_in(life.begin, forgotten)
     restore = next((one for one in restores if one.made < life.stored), None)
     yield Life(calls, arrivals, restore.at if restore else forgotten)

@@ -55,7 +55,7 @@ class Change(NamedTuple):
 
     @property
     def earliest(self):
-        return self.begin + self.fact.delay.delay_s - ROUNDING_S
+        return self.begin + self.fact.delay.delay_s - self.fact.early_s - ROUNDING_S
 
     @property
     def latest(self):
@@ -69,7 +69,7 @@ class Change(NamedTuple):
 
 def findings(evidence, _outcomes):
     calls = [one for one in evidence.of(Timed) if not one.call]
-    changes = [_change(evidence.time, one) for one in calls]
+    changes = [_change(evidence.time.of_program, one) for one in calls]
     yield from of_changes(evidence, changes)
     for change in changes:
         if problem := _wrong_refusal(evidence, change, changes):
@@ -88,7 +88,7 @@ def _change(time, fact):
 
 
 def _wrong_refusal(evidence, change, changes):
-    time, fact = evidence.time, change.fact
+    time, fact = evidence.time.of_program, change.fact
     if fact.at > time.by(fact.since, STALL_S):
         return "gets no answer"
     if time.has_trouble(fact.since - GRACE_S, fact.at):

@@ -5,10 +5,11 @@ oracle's deadlines run only outside such periods.
 """
 
 from bisect import bisect_right
+from copy import copy
 from functools import cache
 from math import inf
 
-from tests.simulation.facts import Denied, Down, Ended, Restored, Sent, Trouble, Up
+from tests.simulation.facts import Denied, Down, Ended, LinkTrouble, Restored, Sent, Trouble, Up
 from tests.simulation.oracle.spans import Spans
 
 GRACE_S = 2.0
@@ -44,11 +45,19 @@ def first_free(busy, at, seconds):
     return at + seconds
 
 
+def _spans(troubles):
+    for one in troubles:
+        ends = (other.at for other in troubles if other.what == one.what and other.at > one.at)
+        if one.begins:
+            yield one.at, next(ends, inf)
+
+
 class Timeline:
     """The starts, stops, restores and faults of a run.
 
     troubles: the spans in which anything may be late, in their order.
 
+    of_program: the same for the program's calls, for which a fault of their link is trouble too.
     is_slow: see ``SLOW``.
     ended: the time of ``Ended``; inf = the facts end before.
     """
@@ -64,11 +73,7 @@ class Timeline:
         self.is_slow = any(one.what == SLOW for one in of(Trouble))
         self._up_times = [*(up.at for up in self.ups), inf]
         self._down_times = [*(down.at for down in self.downs), inf]
-        self.faults = []
-        for one in of(Trouble):
-            ends = (f.at for f in of(Trouble) if f.what == one.what and f.at > one.at)
-            if one.begins:
-                self.faults.append((one.at, next(ends, inf)))
+        self.faults = list(_spans(of(Trouble)))
         outages = [(down.at, self.next_up(down.at)) for down in self.downs]
         stops = [self.next_down(up.at) for up in self.ups]
         options = (up.options for up in self.ups)
@@ -76,6 +81,8 @@ class Timeline:
         self._has_rules = any(self.values("filters"))
         self.troubles = sorted(self.faults + outages)
         self.troubles = sorted([*self.troubles, *self._throttled(of(Sent))])
+        self.of_program = copy(self)
+        self.of_program.troubles = sorted([*self.troubles, *_spans(of(LinkTrouble))])
 
     def rate(self):
         """Return the messages that a client may publish in a second."""

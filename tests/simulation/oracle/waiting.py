@@ -8,6 +8,7 @@ from math import inf
 from typing import NamedTuple
 
 from tests.simulation.facts import Requested
+from tests.simulation.oracle.command_calls import ROUNDING_S
 from tests.simulation.oracle.evidence import Finding
 
 TOPICS = "$due/"
@@ -55,9 +56,24 @@ def plain_messages(evidence, arrivals):
     for one in evidence.of(Requested):
         if one.verb == "publish":
             is_stored = one.result == "stored"
-            end = one.at if is_stored else evidence.time.by(one.at)
+            end = one.at if is_stored else evidence.time.of_program.by(one.at)
             fields = one.command.topic, 1, one.since, end, arrivals[one.id]
             yield Placed(f"message {one.id}", *fields, one.since, is_stored)
+
+
+def delayed_beside_commands(evidence, arrivals):
+    """Yield the program's delayed messages on the topics of commands."""
+    for one in evidence.of(Requested):
+        if one.verb == "delay":
+            is_stored, delay_s = one.result == "stored", one.command.delay_s
+            end = one.at if is_stored else evidence.time.of_program.by(one.at)
+            times = (
+                one.since + max(delay_s - one.early_s - ROUNDING_S, 0),
+                end + delay_s + ROUNDING_S,
+            )
+            called = one.since if is_stored and not delay_s else None
+            fields = one.command.topic, 1, *times, arrivals[one.id], called, is_stored
+            yield Placed(f"delayed message {one.id}", *fields)
 
 
 def findings(evidence, waiting, plain, what):

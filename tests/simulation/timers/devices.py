@@ -24,6 +24,9 @@ class Device(Client):
         elif not self.is_connecting:
             self.connect()
 
+    def listen(self):
+        self.subscribe(self.traits["listens"])
+
     def handle(self, link, packet):
         super().handle(link, packet)
         if type(packet) is Suback:
@@ -31,4 +34,4 @@ class Device(Client):
         elif type(packet) is Connack and self.is_online:
             self._has_subscribed &= packet.session_present
             if self.traits["listens"] and not self._has_subscribed:
-                self.subscribe(self.traits["listens"])
+                self.listen()

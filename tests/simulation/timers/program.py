@@ -16,13 +16,13 @@ def _arguments(delay, key):
 def call(world, process, broker, key, delay=None, *, wait=True):
     """Let a process delay a message, or else cancel the message of a key."""
     since = world.facts.tick()
-    is_open = True
+    is_open, early_s = True, world.deployment.clock_error_s()
 
     def note(result):
         nonlocal is_open
         if is_open:
             is_open = False
-            world.facts.add(Timed, since, key, delay, result)
+            world.facts.add(Timed, since, key, delay, result, 0, early_s)
 
     async def work():
         try:
