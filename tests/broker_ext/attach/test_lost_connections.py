@@ -79,7 +79,7 @@ async def test_a_call_that_outlasts_each_connection_fails_and_blocks_nothing(bro
     await look(broker)
     assert "last after 60 s. A proxy" in problems(broker)["handler_hangs"]
     readings.cuts = 0
-    broker.clock.advance(ms=2 * HOUR_MS)
+    await idle(broker, after_ms=2 * HOUR_MS)
     assert len(await until(lambda: dead_letters(broker))) == 1
     assert readings.cuts == 1
     await look(broker, after_ms=HOUR_MS)
@@ -102,11 +102,12 @@ async def test_a_message_that_kills_its_process_becomes_a_dead_letter(broker, ho
             await idle(broker)
             assert len(calls) < crashes
             broker.clock.advance(ms=uptime_ms)
+            await look(broker)
         await until(lambda crashes=crashes: len(calls) == crashes)
         await kill(program)
         await until(lambda: host.attachments.handlers["app"].election.running is None)
     await host.start(fatal, on=WEB)
-    broker.clock.advance(ms=2 * HOUR_MS)
+    await idle(broker, after_ms=2 * HOUR_MS)
     assert len(await until(lambda: dead_letters(broker))) == 1
     assert len(calls) == 5
 
