@@ -5,6 +5,7 @@ answers it. Both directions have QoS 2, so an answer that arrives twice was publ
 """
 
 import asyncio
+import json
 import os
 import re
 import shutil
@@ -187,6 +188,8 @@ def test_replicas_behind_nginx_miss_no_reading_and_answer_each_once(ledger, monk
     proxied = Proxied(ledger, monkeypatch, allowed="127.0.0.1")
     first, second = ledger.start_replica(), ledger.start_replica()
     ledger.connect("localhost", proxied.ports[8883], "ca.crt", "meter", "pw")
+    (queue,) = json.loads(run("outbox", "backlog", "--json").out)
+    assert queue["handler"]["addresses"] == ["127.0.0.1 via 127.0.0.1"] * 2
     ledger.survives(lambda: stop(first))
     ledger.start_replica()
     ledger.survives(second.kill)
