@@ -30,7 +30,7 @@ async def test_every_response_has_exactly_the_keys_of_its_schema(broker, tmp_pat
         await dead_letter(broker, topic)
     await broker.connect(b"forgetful", version=5, expiry=0)
     door = await broker.subscriber(b"door", b"cmd/door")
-    await send(broker, "unsent", device="offline")
+    await send(broker, "unsent", device="nobody")
     await send(broker, "replied", response_topic="replies/replied")
     await door.publishes(1)
     await door.deliver(b"replies/replied", b"opened")
