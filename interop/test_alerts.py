@@ -4,11 +4,14 @@ A series is a function of the minutes since the fault began, and of the fault's 
 metrics stay up after their cause has ended, and these series do so too.
 """
 
+from itertools import accumulate
 from math import inf
+from random import Random
 from typing import NamedTuple
 
 import pytest
 
+from broker_ext.handlers.dead_letters import BURST_MS
 from broker_ext.handlers.monitor import LOOP_MS
 from broker_ext.listeners.acceptor import SHORTAGE_S
 from broker_ext.metrics.problem_tables import RECENT_MS
@@ -70,7 +73,7 @@ RECONNECTS = gauge(0, 1, stays_ms=MINUTE_MS)
 """A sink or a bridge pauses for up to a minute between its attempts."""
 TAKEOVERS = problem("takeovers", RECENT_MS)
 HANDLED = {"handler_handled_total": lambda minute, _: 10 * (HEALTHY + minute)}
-REJECTING = {'handler_state{state="rejecting"}': gauge(stays_ms=24 * 60 * MINUTE_MS)}
+REJECTING = problem("handler_rejects", BURST_MS)
 TEN_MINUTES = 0, 9
 
 FAULTS = [
@@ -95,6 +98,8 @@ FAULTS = [
     Fault("BacklogNearLimit", {"session_limit_ratio": gauge(0.9)}, 1),
     Fault("SinkDown", {"sink_up": RECONNECTS}, 5),
     Fault("BridgeDown", {"bridge_up": RECONNECTS}, 5),
+    Fault("SinkDown", {"sink_up": DOWN, "sink_recent_failures": gauge(10)}, 5),
+    Fault("BridgeDown", {"bridge_up": DOWN, "bridge_recent_failures": gauge(10)}, 5),
     Fault("MessagesWithheld", problem("withheld"), 5),
     Fault("FilterMatchesNothing", problem("filter_unmatched"), 5),
     Fault("ClientsDoNotWork", problem("locked_out", RECENT_MS), 20, short=4),
@@ -195,3 +200,23 @@ def test_a_fleet_that_fills_the_history_in_bursts_raises_the_alert(interval, due
 
     cases = [case(history(size), inf, (due, END))]
     check_firing(tmp_path, "HistoryFullSoon", cases, minutes=HEALTHY + END)
+
+
+@pytest.mark.parametrize("per_minute", [20, 3000])
+def test_no_rule_fires_for_a_busy_receiver_that_rejects_a_random_tenth(per_minute, tmp_path):
+    """At worst, each scrape meets a run of failures, and a burst is reported all the time."""
+    chance, minutes = Random(per_minute), range(HEALTHY + END + 1)  # noqa: S311
+    dead = list(accumulate(chance.binomialvariate(per_minute, 0.1) for _ in minutes))
+    done = [per_minute * (minute + 1) - dead[minute] for minute in minutes]
+    series = {
+        **dict.fromkeys(["sink_dead_total", "bridge_dead_total", "handler_dead_total"], dead),
+        **dict.fromkeys(["sink_done_total", "bridge_sent_total", "handler_handled_total"], done),
+        **dict.fromkeys(["sink_up", "bridge_up", "bridge_received_total"], [0] * len(dead)),
+        **dict.fromkeys(["sink_recent_failures", "bridge_recent_failures"], [5] * len(dead)),
+        'client_problems{kind="handler_rejects"}': [1] * len(dead),
+        "handler_retrying_messages": dead,
+    }
+    samples = {f"amqtt_durable_{name}": values for name, values in series.items()}
+    for alert, rule in shipped_rules().items():
+        if any(name.partition("{")[0] in rule["expr"] for name in samples):
+            check_firing(tmp_path, alert, [(samples, [])], minutes=HEALTHY + END)

@@ -242,11 +242,8 @@ def test_the_general_alert_leaves_client_problems_to_their_own_rules(tmp_path: P
 
 def test_a_handler_raises_alerts_only_for_lasting_or_widespread_trouble(tmp_path: Path) -> None:
     busy, quiet = {"handler_handled_total": "0+600x80"}, {"handler_handled_total": "0x80"}
-    old_burst = {'handler_state{state="rejecting"}': "0x9 1x70"}
-    repaired = {
-        'handler_state{state="rejecting"}': "0x60 1x17 0x1",
-        'handler_state{state="working"}': "1x60 0x17 1x1",
-    }
+    rejects = 'client_problems{kind="handler_rejects"}'
+    old_burst, repaired = {rejects: "0x9 1x70"}, {rejects: "0x60 1x17 0x1"}
     cases = [
         # one faulty sensor of a hundred
         (busy | {"handler_dead_total": "0+6x80", "handler_retrying_messages": "0+6x80"}, []),
@@ -259,11 +256,14 @@ def test_a_handler_raises_alerts_only_for_lasting_or_widespread_trouble(tmp_path
         (quiet | {"handler_dead_total": "0x70 500x10"}, ["HandlerDeadLetters"]),
         (busy | {"handler_dead_total": "0+200x80"}, ["HandlerDeadLetters"]),
         # twenty bad payloads in a row: just now, an hour ago, and beside a large fleet's trickle
-        ({'handler_state{state="rejecting"}': "0x70 1x10"}, ["HandlerDeadLetters"]),
+        (
+            quiet | {rejects: "0x70 1x10", "handler_dead_total": "0x70 20x10"},
+            ["HandlerDeadLetters"],
+        ),
         (busy | old_burst | {"handler_dead_total": "0x9 20x70"}, []),
         (old_burst | {"handler_handled_total": "0+9000x80", "handler_dead_total": "0+90x80"}, []),
         # a bad release that was rolled back, before and after the reissue
-        (busy | old_burst | {"handler_dead_total": "0x9 600 1200 0x68"}, ["HandlerDeadLetters"]),
+        (busy | old_burst | {"handler_dead_total": "0x9 900 1800 0x68"}, ["HandlerDeadLetters"]),
         (busy | {"handler_dead_total": "0x9 600 1200 0x68"}, []),
         (quiet | repaired | {"handler_dead_total": "0x60 0+50x9 0x9"}, []),
         # the only worker is recycled every four minutes

@@ -120,13 +120,16 @@ async def test_many_rejects_are_reported_and_one_reject_is_only_counted(broker, 
     assert await reported(broker, tmp_path) == ("ok", "working")
     await publish(broker, *["bad"] * 30)
     await program.idle()
-    assert await reported(broker, tmp_path) == ("warning", "rejecting")
+    assert await reported(broker, tmp_path) == ("warning", "failing")
+    await publish(broker, *range(5))
+    await program.idle()
+    assert await reported(broker, tmp_path) == ("warning", "working")
     await publish(broker, "n/a")
     await program.idle()
     assert (await samples(broker))["handler_retrying_messages", "app"] == 1
     await program.idle(after_ms=10_000)
     measured = await samples(broker)
-    assert measured["handler_handled_total", "app"] == 2
+    assert measured["handler_handled_total", "app"] == 7
     assert measured["handler_dead_total", "app"] == 32
 
 
@@ -186,16 +189,17 @@ async def test_other_queues_also_keep_the_order_through_several_reissues(broker,
 @pytest.mark.parametrize(
     ("payloads", "state"),
     [
-        (["n/a"], "failing"),
+        (["n/a"], "retrying"),
         (["n/a", 1], "retrying"),
         ([1, "n/a", "n/a"], "retrying"),
         ([1, "n/a", "n/a", "n/a"], "failing"),
-        ([1, "n/a", "n/a", "n/a", 1], "retrying"),
+        ([1, "n/a", "n/a", "n/a", 1], "failing"),
+        ([1, "n/a", "n/a", "n/a", *[1] * 5], "retrying"),
         (["bad"] * 3, "failing"),
-        ([1, *["bad"] * 3], "working"),
+        ([1, *["bad"] * 3], "failing"),
     ],
 )
-async def test_a_handler_is_failing_while_no_call_succeeds(broker, payloads, state):
+async def test_a_handler_is_failing_if_most_recent_calls_fail(broker, payloads, state):
     program = await Application(broker).start()
     await publish(broker, *payloads)
     await program.idle()
@@ -205,9 +209,9 @@ async def test_a_handler_is_failing_while_no_call_succeeds(broker, payloads, sta
 
 async def test_a_faulty_sensor_does_not_make_a_handler_failing(broker):
     program = await Application(broker).start()
-    await publish(broker, "n/a", topic=b"s/faulty")
-    await publish(broker, 1)
-    await publish(broker, *["n/a"] * 5, topic=b"s/faulty")
+    for _ in range(6):
+        await publish(broker, "n/a", topic=b"s/faulty")
+        await publish(broker, 1, 2)
     await program.idle()
     (queue,) = await outbox_backlog(broker.core)
     assert queue["handler"]["state"] == "retrying"

@@ -29,33 +29,34 @@ async def start(broker, **options):
     ("payloads", "state"),
     [
         (["21,5"] * 19, "failing"),
-        (["21,5", 1], "failing"),
-        ([2, 2], "failing"),
-        (["21,5", 0], "working"),
-        ([0, *["21,5"] * 5], "working"),
-        (["21,5", 3], "failing"),
+        (["21,5", 1, 2], "failing"),
+        ([2, 2], "working"),
+        (["21,5", 0, 0, 0], "working"),
+        ([0, *["21,5"] * 5], "failing"),
+        ([*[2] * 4, 0] * 4, "failing"),
+        ([*[2] * 12, *[0] * 5], "working"),
+        ([3] * 12, "working"),
     ],
 )
-async def test_a_handler_with_dead_letters_is_failing_until_a_success(broker, payloads, state):
+async def test_whether_a_handler_is_failing_does_not_depend_on_its_start(broker, payloads, state):
     await start(broker)
     await publish(broker, *payloads)
-    await idle(broker)
-    assert (await look(broker)).state == state
-    (check,) = Health(broker.core, Path(), lambda: True)._handlers()
-    assert (check.reason == "all are working") == (state == "working")
+    for _ in range(2):
+        await idle(broker)
+        assert (await look(broker)).state == state
+        (check,) = Health(broker.core, Path(), lambda: True)._handlers()
+        assert (check.state == "ok") == (state == "working")
+        assert ("'app' is failing: " in check.reason) == (state == "failing")
+        await broker.restart()
+        await start(broker)
 
 
-async def test_a_handler_is_failing_if_only_its_retries_have_run_since_a_restart(broker):
-    await start(broker, retry=[5])
+async def test_a_retry_that_fails_again_does_not_count(broker):
+    await start(broker, retry=[5, 5, 5])
     await publish(broker, 0, 1)
-    await idle(broker)
-    await broker.restart()
-    await start(broker, retry=[5])
-    await idle(broker, 6000)
-    assert (await look(broker)).state == "failing"
-    await publish(broker, 0)
-    await idle(broker)
-    assert (await look(broker)).state != "failing"
+    for _ in range(4):
+        await idle(broker, 6000)
+    assert (len(await dead_letters(broker)), (await look(broker)).state) == (1, "working")
 
 
 @pytest.mark.parametrize(("bad", "is_scattered"), [("21,5", False), ("21,5", True), (3, False)])

@@ -9,7 +9,6 @@ import pytest
 from broker_ext.admin.health import Health
 from broker_ext.admin.problems import problems as report
 from broker_ext.handlers import blocking, monitor, rejected_topics
-from broker_ext.handlers.status import HandlerState
 from storage.commit import duration
 from tests.broker_ext.inline.programs import Readings, add, idle, look, problems, publish, queue
 from tests.support.waiting import TIMEOUT_S, until
@@ -213,4 +212,4 @@ async def test_idle_looks_at_a_dead_letter_that_follows_its_look(broker, monkeyp
 
     monkeypatch.setattr(handlers, "look", look_too_early)
     await idle(broker)
-    assert runner.monitor.status().state is HandlerState.REJECTING
+    assert "handler_rejects" in problems(broker)

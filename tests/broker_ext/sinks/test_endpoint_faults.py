@@ -9,7 +9,6 @@ import base64
 
 import pytest
 
-from broker_ext.admin.health import Health
 from broker_ext.bridges.sending import REJECTIONS_MAX
 from broker_ext.config.sinks import read_secret, sinks_settings
 from broker_ext.sinks.webhook import sign
@@ -178,15 +177,3 @@ async def test_the_path_of_a_header_file_need_not_be_ascii(tmp_path):
     async with answering() as receiver, webhook(receiver.url, header_files=files) as sender:
         await sender.send(outgoing())
     assert receiver.requests[0].headers["authorization"] == "Bearer abc"
-
-
-async def test_health_names_a_sink_whose_latest_message_was_rejected(tmp_path):
-    async def health_says(reason):
-        _, health = await Health(broker.core, tmp_path, lambda: True).ready()
-        return {"name": "sinks", "state": "ok", "reason": reason} in health["checks"]
-
-    async with answering(Answer(400)) as receiver, running(sinks=hook(receiver)) as broker:
-        await publish(broker, b"bad")
-        await until(lambda: health_says("the latest message was rejected: alerts"))
-        await publish(broker, b"good")
-        await until(lambda: health_says("all are delivering"))

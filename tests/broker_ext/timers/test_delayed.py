@@ -342,6 +342,16 @@ async def test_a_message_that_expires_unpublished_is_reported(caplog, retain):
         assert caplog.text.count("has expired before it could be published") == 3
 
 
+async def test_the_report_of_expired_messages_lasts_its_day_through_restarts(broker):
+    await delay(broker, "close", 10, "cmd/1", expiry=5)
+    await after(broker, 15)
+    for hours, kinds in (23, ["delayed_expired"]), (1, []):
+        broker.clock.advance(ms=hours * 3_600_000)
+        await broker.restart()
+        found = broker.core.events.problems.of("", broker.clock.now_ms(), is_online=False)
+        assert [one.kind for one in found] == kinds
+
+
 async def test_a_message_that_expires_after_it_was_published_is_no_problem(broker):
     await delay(broker, "close", 10, "log/a", expiry=5)
     await after(broker, 10)
