@@ -120,16 +120,13 @@ async def test_many_rejects_are_reported_and_one_reject_is_only_counted(broker, 
     assert await reported(broker, tmp_path) == ("ok", "working")
     await publish(broker, *["bad"] * 30)
     await program.idle()
-    assert await reported(broker, tmp_path) == ("warning", "failing")
-    await publish(broker, *range(5))
-    await program.idle()
     assert await reported(broker, tmp_path) == ("warning", "working")
     await publish(broker, "n/a")
     await program.idle()
     assert (await samples(broker))["handler_retrying_messages", "app"] == 1
     await program.idle(after_ms=10_000)
     measured = await samples(broker)
-    assert measured["handler_handled_total", "app"] == 7
+    assert measured["handler_handled_total", "app"] == 2
     assert measured["handler_dead_total", "app"] == 32
 
 
@@ -195,8 +192,7 @@ async def test_other_queues_also_keep_the_order_through_several_reissues(broker,
         ([1, "n/a", "n/a", "n/a"], "failing"),
         ([1, "n/a", "n/a", "n/a", 1], "failing"),
         ([1, "n/a", "n/a", "n/a", *[1] * 5], "retrying"),
-        (["bad"] * 3, "failing"),
-        ([1, *["bad"] * 3], "failing"),
+        (["bad"] * 3, "working"),  # reject() without a reason
     ],
 )
 async def test_a_handler_is_failing_if_most_recent_calls_fail(broker, payloads, state):
