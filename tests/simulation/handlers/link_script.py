@@ -1,5 +1,8 @@
 """Adds the faults of a program's link to a finished script, and gives the program its clocks."""
 
+from math import inf
+
+from tests.simulation.handlers.program import LONG_S
 from tests.simulation.plan import Step
 from tests.simulation.script import SENDER
 
@@ -35,12 +38,12 @@ def draw(plan):
             after_s = round(chance.choice([span_s, 0.1]) * chance.random(), 5)
             steps.insert(at + 1, Step(after_s, "operator", *fault))
     if chance.random() < 0.5:
-        steps += _cuts_in_a_row(chance)
+        may_be_long = all((one["timeout"] or inf) > LONG_S for one in plan.handlers.values())
+        steps += _cuts_in_a_row(chance, chance.choice(["", "", "fatal", "long" * may_be_long]))
 
 
-def _cuts_in_a_row(chance):
+def _cuts_in_a_row(chance, flaw):
     """A proxy ends each connection during a call, which may be a fatal or a long one."""
-    flaw = chance.choice(["", "", "fatal", "long"])
     cuts = {
         "count": chance.choice([2, 3, 6]),
         "noticed_by": chance.choice(["both", "both", "program"]),
