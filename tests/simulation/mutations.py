@@ -288,6 +288,15 @@ MUTATIONS = {
         "foreign-topic",
         "vendor",
     ),
+    "bulk-reissue-reaches-the-new-vendor": Mutation(
+        "broker_ext.admin.outbox._require_account_filter",
+        lambda *_: None,
+        "foreign-topic",
+        "vendor",
+    ),
+    "deleted-command-stays-sent": Mutation(
+        "broker_ext.commands.backlogs.may_be_deleted", lambda *_: False, "stays-sent", "commands"
+    ),
     "finished-command-is-sent-again": Mutation(
         "broker_ext.commands.finished.FinishedCommands.read",
         _forget_finished_ids,

@@ -1,6 +1,6 @@
 """Adds the feature ``commands`` to a finished script."""
 
-from tests.simulation.oracle.command_calls import AUDITOR, LOCKS, REPLIES, topic_of
+from tests.simulation.oracle.command_calls import AUDITOR, LOCKS, REPLIES, SWEEP_S, topic_of
 from tests.simulation.oracle.timeline import GRACE_S, QUIET_S
 from tests.simulation.plan import Step
 from tests.simulation.timers.script import AddedScript
@@ -290,11 +290,16 @@ class CommandScript(AddedScript):
         """A plain message moves commands into the lock's backlog, which then loses them."""
         self._leave(lock)
         topic, options = topic_of(lock), self.plan.options
-        commands = [self._send(lock, topic=topic, delay_s=0, expiry_s=12)]
+        causes = ["forget", "clean start", *["latest", "limit"] * (self.plan.kind == "single")]
+        cause = self.chance.choice(causes)
+        late_s = SWEEP_S * (cause in ("latest", "limit"))
+        commands = [self._send(lock, topic=topic, delay_s=0, expiry_s=20 if late_s else 12)]
+        if cause == "latest":  # a plain message would supersede the command before it is sent
+            commands.append(self._send(lock, topic=f"{topic}/light", delay_s=0, expiry_s=20))
+            self.publish_plain(lock, f"{topic}/light", 0.1)
         self.publish_plain(lock, topic, 0.1)
         self._ask_all(commands)
-        causes = ["forget", "clean start", *["latest", "limit"] * (self.plan.kind == "single")]
-        match self.chance.choice(causes):
+        match cause:
             case "forget":
                 self.add("operator", "ask", name="forget", client_id=lock)
             case "clean start":
@@ -306,7 +311,7 @@ class CommandScript(AddedScript):
                 self.add(self.sender, "publish", 0.1, topic=f"{topic}/news", count=BACKLOG_MAX + 1)
         self._ask_all(commands, IDLE_S)
         self._return(lock, 0.1)
-        self._ask_all(commands, IDLE_S)
+        self._ask_all(commands, IDLE_S + late_s)
 
     def move_store(self, lock):
         """Commands wait through a planned move, and are repeated after it."""

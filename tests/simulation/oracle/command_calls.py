@@ -19,6 +19,8 @@ REPLY_WAIT_S = 5
 ROUNDING_S = 0.002
 TIMER_S = 0.1
 """Without trouble, the broker notices a due time or an expiry within this time."""
+SWEEP_S = 10.1
+"""Within this time, the broker notices that a backlog has lost a command."""
 KEEP_S = 86_400
 """The least time without ``keep_commands_for``."""
 _WITHOUT_EFFECT = ("conflict", "full", "unavailable", "not found", "too late")

@@ -57,6 +57,9 @@ QOS0_NOT_QUEUED = cite(
     "QoS 0 not queued", "guarantees", "delivers QoS 0 messages only to online subscribers"
 )
 NO_BACKLOG = cite("command for QoS 0", "commands", "A subscription with QoS 0 has no backlog")
+NOTICED_BY_SWEEP = cite(
+    "deleted command noticed late", "broker_ext/commands/devices.py", "Notice what has no event"
+)
 QOS0_ABOUT_TO_BE_SENT = cite(
     "QoS 0 about to be sent",
     "guarantees",

@@ -13,6 +13,7 @@ from tests.simulation.oracle import manual, waiting
 from tests.simulation.oracle.command_calls import (
     AUDITOR,
     REPLY_WAIT_S,
+    SWEEP_S,
     TIMER_S,
     Call,
     keep_s,
@@ -316,12 +317,16 @@ class _Rules:
 
     def _of_staying_sent(self, reports):
         """A command is ``sent`` only while its device's backlog or window has it."""
-        life = self._life
+        life, time = self._life, self._time
         sent = [call for call, status in reports if _stage(status) == "sent"]
         published = min([one.end for one in sent] + [one.at for one in life.arrivals], default=inf)
         for call in sent:
-            is_restored = self._time.restores_in(life.begin, call.end)
-            if not is_restored and self._device.let_go_by(published) < call.begin:
+            let_go = self._device.let_go_by(published)
+            if call.begin < let_go or time.restores_in(life.begin, call.end):
+                continue
+            may_be_deleted = self._keeps_latest(call.end) or any(time.values("max_held_messages"))
+            is_early = may_be_deleted and call.begin < time.by(let_go, SWEEP_S)
+            if not self._evidence.grants(manual.NOTICED_BY_SWEEP if is_early else None):
                 yield "stays-sent", "is sent, and nothing holds it", call.end
 
     def _acknowledged(self):

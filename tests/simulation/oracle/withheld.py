@@ -1,6 +1,6 @@
 """Checks that a webhook's URL gets only the topics that it has had a filter for (P24).
 
-No operator reissues a webhook's dead letters in these worlds.
+That also holds after a bulk reissue. No operator reissues a webhook's single dead letter here.
 """
 
 from math import inf
@@ -9,7 +9,7 @@ from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import matches
 
 QUEUE = "hook"
-STATES = ("withheld", "posted to a new URL")
+STATES = ("withheld", "posted to a new URL", "bulk reissue refused")
 
 
 def findings(evidence, _outcomes):
@@ -19,6 +19,10 @@ def findings(evidence, _outcomes):
         message = evidence.messages.get(post.key.decode())
         if message and not _has_had_filter(evidence.time, post.url, message.topic, post.at):
             yield Finding("foreign-topic", f"{post.url} got {message}", post.at)
+    evidence.reached["bulk reissue refused"] += any(
+        one.name == "outbox_reissue_many" and one.status == 200 and one.result["refused"]
+        for one in evidence.answers
+    )
     for letter in letters(evidence):
         evidence.reached["withheld"] += 1
         if _has_had_filter(evidence.time, hooks[-1]["url"], letter["topic"], evidence.time.last):
