@@ -2,7 +2,9 @@
 
 from tests.simulation.oracle.manual import cite
 
-CHANGED_PLACES = cite("QoS 0 out of place", "handlers", "QoS 0 messages can change places")
+CHANGED_PLACES = cite(
+    "QoS 0 out of place", "broker_ext/handlers/README.md", "QoS 0 messages can change places"
+)
 KEPT_FIRST = cite(
     "kept QoS 0 comes first",
     "broker_ext/inline/keeping.py",
@@ -26,7 +28,9 @@ CRASH_UNCOUNTED = cite(
 CALLS_OVERLAP = cite("calls overlap", "attach", "A slow call and its repetition can overlap")
 RUNS_TWICE = cite("call after its answer", "handlers", "The function itself can run twice.")
 IN_FLIGHT_STAYS = cite(
-    "in flight beyond a limit", "retention", "all their remaining messages are in flight"
+    "in flight beyond a limit",
+    "broker_ext/retention/README.md",
+    "all their remaining messages are in flight",
 )
 SWEEP_ENDS = cite(
     "sweep ends at a crash",
@@ -40,4 +44,4 @@ ANSWERS_UNCOUNTED = cite(
 )
 OLDEST_SKIPPED = cite("oldest skipped", "handlers", "The rest of the backlog stays")
 LETTERS_TRIMMED = cite("dead letters lost", "handlers", "`on_loss` is called at most hourly")
-REJECTS_TRIMMED = cite("rejects deleted", "handlers", "that you `reject` without an exception")
+REJECTS_TRIMMED = cite("rejects deleted", "handlers", "says that you do not want the message")

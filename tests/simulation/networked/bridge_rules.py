@@ -22,13 +22,15 @@ RETRY_S = 2
 
 DEAD_LETTER = cite("dead letter of a bridge", "bridges", "becomes a dead letter")
 LOST_SESSION = cite(
-    "lost remote session", "bridges", "QoS 2 messages in flight may be lost or delivered twice"
+    "lost remote session", "bridges", "QoS 2 messages in flight may be lost or repeated"
 )
 CLEAN_START = cite(
     "clean start", "options", "the remote broker queues nothing, and QoS 2 is at least once"
 )
 NEW_PATTERN = cite("new pattern", "bridges", "the bridge forwards the existing retained messages")
-PARKED_IN_FLIGHT = cite("parked in flight", "bridges", "that was in flight may arrive twice")
+PARKED_IN_FLIGHT = cite(
+    "parked in flight", "broker_ext/bridges/README.md", "that was in flight may arrive twice"
+)
 PARKED_LATE = cite("parked", "bridges", "Messages that a pattern still matches overtake them")
 LOST_CONNACK = cite(
     "lost CONNACK", "broker_ext/bridges/README.md", "With other brokers that loss is not recorded."
@@ -38,7 +40,7 @@ FIRST_CONNECTION = cite(
     "before the first connection", "bridges", "only when the bridge next connects"
 )
 PATTERN_QOS = cite("QoS of a pattern", "options", "The highest QoS with which a message crosses.")
-OVERTAKEN = cite("overtaken", "bridges", "later messages may overtake the failing message")
+OVERTAKEN = cite("overtaken", "bridges", "later messages may overtake that message")
 OWN_FILTERS = cite(
     "wider filter refused", "broker_ext/bridges/README.md", "subscribes to each pattern separately"
 )
@@ -47,13 +49,15 @@ NO_SESSION_PRESENT = cite(
     "MQTT 3.1", "broker_ext/bridges/README.md", "MQTT 3.1 has no Session Present flag"
 )
 NOT_DELETED = cite("missed deletion", "bridges", "deleted only by a message that deletes it")
-NOT_SENT_BACK = cite("not sent back", "bridges", "from the remote broker is never sent back")
-SENT_AGAIN = cite("values sent again", "bridges", "the bridge sends its own values again")
-NO_DOWNLOAD = cite("no download", "bridges", "keeps its old value until the topic changes again")
+NOT_SENT_BACK = cite("not sent back", "bridges", "from the hub is never sent back")
+SENT_AGAIN = cite(
+    "values sent again", "broker_ext/bridges/README.md", "the bridge sends its own values again"
+)
+NO_DOWNLOAD = cite("no download", "bridges", "the gateway keeps its old value")
 DELETED_AT_ONCE = cite(
     "set and deleted", "broker_ext/bridges/README.md", "the value may remain on one side only"
 )
-OLD_STORE = cite("restored values", "backup", "A restore can bring old values back")
+OLD_STORE = cite("restored values", "bridges", "of either broker can bring old values back")
 LEFT_OVER = cite("left over", "broker_ext/bridges/README.md", "a value may be delivered twice")
 NEXT_DOWNLOAD = cite(
     "next download", "broker_ext/bridges/README.md", "that download also delivers the values again"

@@ -19,7 +19,11 @@ NOTICE_S = 5.0
 """A reconnected node learns within this time that it is no longer the owner."""
 REPLACED = "is not the owner any more"
 
-FORMER_OWNER = cite("former owner", "cluster", "after several seconds the owner disconnects")
+FORMER_OWNER = cite(
+    "former owner",
+    "broker_ext/cluster/README.md",
+    "After several seconds, it disconnects its clients",
+)
 
 
 class _NoSockets:

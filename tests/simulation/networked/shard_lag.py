@@ -17,7 +17,7 @@ _OF_SURPLUS = ("not-subscribed", "receipt-twice", "wrong-count", "needless-reset
 _OF_RETAINED = ("wrong-retained", "lost-retained")
 
 LAG = cite("late on a shard", "shards", "before the messages that it has not read yet")
-SEAT = cite("seat of an ended group", "shards", "Each message is assigned to one shard")
+SEAT = cite("seat of an ended group", "shards", "is assigned to one shard that has online members")
 
 
 def excuse(shards, finding, evidence):

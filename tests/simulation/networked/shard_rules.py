@@ -41,7 +41,7 @@ JOINT_START = cite(
 IN_MEMORY = cite(
     "jobs in the memory of a shard",
     "mqtt",
-    "queued on disk as long as at least one member, online or offline, has a persistent session",
+    "queued on disk as long as one member, online or offline, has a persistent session",
 )
 GIVEN_UP = cite("reset by giving up", "shards", "The shard's sessions are reset")
 

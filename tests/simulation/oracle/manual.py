@@ -52,11 +52,11 @@ JOINS_BACKLOG = cite(
     "broker_ext/sessions/README.md",
     "later messages join it and count towards its limits",
 )
-QOS0_YIELDS = cite("QoS 0 yields", "retention", "QoS 0 messages are dropped first.")
+QOS0_YIELDS = cite("QoS 0 yields", "retention", "QoS 0 messages are dropped first")
 QOS0_NOT_QUEUED = cite(
-    "QoS 0 not queued", "guarantees", "delivers QoS 0 messages only to online subscribers"
+    "QoS 0 not queued", "guarantees", "offline sessions get only some QoS 0 messages, or none"
 )
-NO_BACKLOG = cite("command for QoS 0", "commands", "A subscription with QoS 0 has no backlog")
+NO_BACKLOG = cite("command for QoS 0", "commands", "`dropped` instead if the device has no backlog")
 NOTICED_BY_SWEEP = cite(
     "deleted command noticed late", "broker_ext/commands/devices.py", "Notice what has no event"
 )
@@ -67,9 +67,7 @@ QOS0_ABOUT_TO_BE_SENT = cite(
 )
 
 # Why a follower misses a message, or gets a 410
-FOLLOWER_DENIED = cite(
-    "follower denied", "followers", "The denied messages are skipped without an exception"
-)
+FOLLOWER_DENIED = cite("follower denied", "followers", "denies are skipped without an exception")
 DELETED_BEFORE_START = cite(
     "deleted before a follower's start", "mqtt", "were deleted before the SUBSCRIBE cause no 410"
 )
@@ -86,9 +84,13 @@ MEMBER_CONGESTED = cite(
 )
 
 # Why a CONNACK gives no reason
-REPORTS_END = cite("reports end", "guarantees", "if it loses three CONNACKs in a row")
+REPORTS_END = cite(
+    "reports end", "guarantees", "or has subscribed or published on three connections"
+)
 SESSION_MISSING = cite(
-    "session missing", "backup", "a session that the restored store does not contain"
+    "session missing",
+    "broker_ext/history/missing_sessions.py",
+    "for a year every new session gets the notice",
 )
 NOTICE_EXPIRES = cite("notice expired", "configuration", "ten times the session's expiry interval")
 
@@ -99,11 +101,11 @@ DISK_FULL = cite("refused for a full disk", "mqtt", "or commits fail for lack of
 QOS0_SUPERSEDES = cite(
     "QoS 0 behind the latest", "retention", "it supersedes only other QoS 0 messages"
 )
-RESENT = cite("sent twice", "devices", "If a publisher sends a message again as a new one")
+RESENT = cite("sent twice", "devices", "cannot recognize a message that is sent again as a new one")
 AGAIN_AFTER_RESTORE = cite(
     "again after a restore", "libraries", "earlier messages may arrive again"
 )
-RESET_REPEATED = cite("reset repeated", "guarantees", "repeats the report in every CONNACK")
+RESET_REPEATED = cite("reset repeated", "guarantees", "repeats a 409 or 410 in every CONNACK")
 STATE_DISCARDED = cite("state discarded", "guarantees", "may receive a QoS 2 message twice")
 NOT_RESENT = cite("not resent", "mqtt", "expired QoS 1 message is dropped instead of retransmitted")
 IN_FLIGHT_EXPIRED = cite("expired in flight", "mqtt", "is retransmitted, even with 0 seconds left")
@@ -118,13 +120,17 @@ WILL_DROPPED = cite(
 )
 WILL_DELETED = cite("will deleted", "mqtt", "is deleted if its client id connects in that time")
 WILL_DISCARDED = cite("will discarded", "events", "`publish_wills_after_crash` is off")
-WILL_EARLY = cite("will early", "mqtt", "It is published at once, before the new connection's")
-WILL_SUPERSEDED = cite("will superseded", "mqtt", "its topic has a newer retained message.")
+WILL_EARLY = cite(
+    "will early",
+    "broker_ext/sessions/README.md",
+    "It is published at once, before the new connection's",
+)
+WILL_SUPERSEDED = cite(
+    "will superseded", "broker_ext/sessions/README.md", "its topic has a newer retained message."
+)
 
 # Why the accounts differ
-DEAD_LETTER_IS_KEPT = cite(
-    "dead letter is not counted", "metrics", "does not count as dropped until"
-)
+DEAD_LETTER_IS_KEPT = cite("dead letter is not counted", "metrics", "until a limit deletes it")
 BOTH_REASONS = cite(
     "counted for both reasons", "broker_ext/metrics/counters.py", "counts for both reasons"
 )
