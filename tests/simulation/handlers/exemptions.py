@@ -17,8 +17,8 @@ KEPT_BEHIND_RETRY = cite(
 )
 EXPIRES_IN_WAIT = cite(
     "expired behind an old call",
-    "attach",
-    "A message that expires during that wait is still handled",
+    "broker_ext/attach/README.md",
+    "a message that expires during that wait is still handled",
 )
 CRASH_UNCOUNTED = cite(
     "crash beside a redelivery",

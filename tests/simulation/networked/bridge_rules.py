@@ -31,13 +31,17 @@ NEW_PATTERN = cite("new pattern", "bridges", "the bridge forwards the existing r
 PARKED_IN_FLIGHT = cite(
     "parked in flight", "broker_ext/bridges/README.md", "that was in flight may arrive twice"
 )
-PARKED_LATE = cite("parked", "bridges", "Messages that a pattern still matches overtake them")
+PARKED_LATE = cite(
+    "parked", "broker_ext/bridges/README.md", "that a pattern still matches overtake them"
+)
 LOST_CONNACK = cite(
     "lost CONNACK", "broker_ext/bridges/README.md", "With other brokers that loss is not recorded."
 )
 OTHER_TOPIC = cite("order between topics", "bridges", "ahead of newer messages on their topics")
 FIRST_CONNECTION = cite(
-    "before the first connection", "bridges", "only when the bridge next connects"
+    "before the first connection",
+    "broker_ext/bridges/README.md",
+    "only when the bridge next connects",
 )
 PATTERN_QOS = cite("QoS of a pattern", "options", "The highest QoS with which a message crosses.")
 OVERTAKEN = cite("overtaken", "bridges", "later messages may overtake that message")
