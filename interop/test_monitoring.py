@@ -88,7 +88,7 @@ CHECKS = {
     "sinks": ("SinkDown", "cannot deliver|erp has 1 queued: failing"),
     "qos0": ("HealthCheckWarns", "erp has dropped 1 QoS 0"),
     "bridge_version": ("HealthCheckWarns", "set version: 4"),
-    "handlers": ("ProgramAbsent", "program.absent|without their program|program is not running"),
+    "handlers": ("ProgramAbsent", "program.absent|without their program|program is stopped"),
     "acl": ("FleetIsShutOut", "fleet denied|ACL denies"),
     "access": ("HealthCheckWarns", "access file cannot be loaded"),
     "passwords": ("HealthCheckWarns", "2,000 password check"),

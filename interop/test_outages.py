@@ -165,7 +165,7 @@ class UnreadableKeys(Site):
 
 
 class AbsentProgram(Site):
-    check, words = "handlers", "program absent|without their program|program is not running"
+    check, words = "handlers", "program absent|without their program|program is stopped"
     alerts = ("ProgramAbsent",)
 
     async def cause(self):

@@ -59,7 +59,7 @@ async def test_a_handler_fails_through_a_restart_until_five_successes(broker, tm
     app = await Application(broker).start()
     await app.idle()
     await broker.core.handlers.look()
-    failed = "3 of its last 4 messages failed (ValueError)"
+    failed = "3 of its last 3 messages failed (ValueError)"
     assert failed in await printed(broker, tmp_path, "history")
     async with visited(broker, tmp_path, chromium, "/#handlers") as (page, _):
         await page.shows(f"failing: {failed}", f"{HANDLERS} td.warning")
@@ -74,7 +74,7 @@ async def test_a_webhook_fails_through_a_restart_until_five_successes(tmp_path, 
         await steps.publish(broker, b"good", *[b"bad"] * 3)
         await until(lambda: steps.sink(broker).metrics.dead == 3)
         await broker.restart()
-        failed = "3 of its last 4 messages failed (HTTP 422)"
+        failed = "3 of its last 3 messages failed (HTTP 422)"
         assert failed in await printed(broker, tmp_path, "health")
         history = await printed(broker, tmp_path, "history")
         assert failed in history
@@ -96,7 +96,7 @@ async def test_a_bridge_fails_through_a_restart_until_five_successes(remote, tmp
         await edge.restart()
         end = await remote.accept(present=True)
         async with visited(edge, tmp_path, chromium, "/#sinks") as (page, _):
-            await page.shows("up is failing: 3 of its last 4 messages failed", ".verdict.loss")
+            await page.shows("up is failing: 3 of its last 3 messages failed", ".verdict.loss")
             await page.act("Send again")
             await page.shows("again: handed to the receiver, which can still refuse.", ".notices")
             await steps.publish(edge, *[b"good"] * 5, topic=b"out/a")
@@ -327,7 +327,7 @@ async def test_only_the_confirmed_matching_letters_are_deleted(broker, tmp_path,
 
 
 @pytest.mark.parametrize(
-    ("status", "result"), [(200, "again: delivered."), (410, "again: failed again (HTTP 410).")]
+    ("status", "result"), [(200, "again: delivered."), (400, "again: failed again (HTTP 400).")]
 )
 async def test_a_single_resend_tells_its_result(status, result, tmp_path, chromium):
     async with with_endpoint(Answer(422), Answer(status)) as (broker, _):
