@@ -95,6 +95,7 @@ CHECKS = {
     "retained": ("HealthCheckWarns", "90% of max_retained_messages"),
     "delayed": ("HealthCheckWarns", "new delays are refused"),
     "expired": ("DelayedMessagesExpired", "delayed expired|never published|have expired before"),
+    "restored": ("CommandsGivenUp", "commands restored|given up|never sent"),
     "commands": ("HealthCheckWarns", "new ids are refused"),
     "silence": ("HealthCheckWarns", "a source is not watched"),
     "filters": (
