@@ -4,7 +4,7 @@ import { useState } from "./vendor/hooks.js";
 import { Action } from "./action.js";
 import { change } from "./api.js";
 import { popUp } from "./dialog.js";
-import { count, plural, time } from "./format.js";
+import { count, duration, plural, time } from "./format.js";
 import { html, Name } from "./markup.js";
 import { announce } from "./notices.js";
 import { Listing, useCurrent, useList } from "./paging.js";
@@ -104,14 +104,14 @@ export function Commands({ asked, now }) {
         <//>
       </div>
       <${Listing} list=${list} now=${now} empty=${empty} more=${stopOf(list)}>
-        <table>
+        <table class="explained">
           <thead><tr><th scope="col">Id</th><th scope="col">Device</th><th scope="col">State</th><th scope="col">Accepted</th><td></td></tr></thead>
           <tbody>${list.rows.map((one) => html`
             <tr key=${one.id}>
               <th scope="row"><${Name} text=${one.id} /></th>
               <td data-label="device">${one.device && html`<${ClientName} id=${one.device} />`}</td>
               <td><${State} ...${one} /></td>
-              <td class="short" data-label="accepted">${one.accepted_ms > 0 && time(one.accepted_ms)}</td>
+              <td class="short" data-label="accepted">${one.accepted_ms > 0 && html`<span title=${time(one.accepted_ms)}>${duration(now - one.accepted_ms)} ago</span>`}</td>
               <td class="actions">
                 <${DetailsButton} ...${one} />
                 ${one.can_recall && html`<${Action} run=${() => recall(one)} question=${recalling(one)}>Recall<//>`}

@@ -134,7 +134,7 @@ async def test_a_failing_handler_comes_before_the_earlier_loss_of_another(tmp_pa
             assert "missed" not in await page.text(".need")
             kinds = [row[1] for row in await page.rows("section:has(#problems)")]
             assert kinds.index("handler fails") < kinds.index("handler gap")
-            await page.shows("working, with retries", "section:has(#handlers) td.here")
+            await page.shows("new\tworking, with retries", "section:has(#handlers)")
 
 
 async def test_a_new_password_is_scrolled_into_its_box(broker, tmp_path, chromium):

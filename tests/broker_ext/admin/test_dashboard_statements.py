@@ -5,12 +5,11 @@ import pytest
 from broker_ext.admin.outbox import outbox_backlog
 from broker_ext.cli.printing import sink_state
 from broker_ext.config.sinks import WebhookSettings
-from broker_ext.sinks.failing import WORKING_MS
 from tests.broker_ext.admin.dashboard import QUESTION, visited
 from tests.broker_ext.admin.steps import dead_letter
 from tests.broker_ext.inline import programs
 from tests.broker_ext.sinks.receiver import Answer, answering
-from tests.broker_ext.sinks.steps import drained, publish, sink
+from tests.broker_ext.sinks.steps import drained, publish, run_for, sink
 from tests.support.mqtt import running
 from tests.support.retention import run_retention
 from tests.support.waiting import until
@@ -63,20 +62,19 @@ async def test_a_webhook_whose_latest_messages_are_dead_letters_is_failing(
 
     async def state():
         await drained(broker)
+        await run_for(broker, 1)
         (row,) = await outbox_backlog(broker.core)
-        return sink_state(row).split(",")[0]
+        return sink_state(row).split()[0].rstrip(",:")
 
     async with answering() as receiver, running(disk, sinks=webhook(receiver)) as broker:
         receiver.decide = lambda request: Answer(422 if b"bad" in request.body else 204)
-        assert [await state_after(b"bad"), await state_after(b"bad")] == ["failing"] * 2
+        assert [await state_after(b"bad") for _ in range(3)] == ["ok", "ok", "failing"]
         await broker.restart()
         async with visited(broker, tmp_path, chromium, "/#sinks") as (page, _):
-            await page.shows("2\tfailing: 2 dead letters, the newest")
+            await page.shows("3 of its last 3 messages failed (HTTP 422)", "section:has(#sinks)")
             await page.go("#session/alerts")
             await page.shows("This is a sink to http://127.0.0.1", "dialog[open]")
-        assert [await state_after(b"good"), await state_after(b"bad")] == ["ok"] * 2
-        broker.clock.advance(ms=WORKING_MS)
-        assert await state() == "failing"
+        assert [await state_after(b"good") for _ in range(5)] == ["failing"] * 4 + ["ok"]
 
 
 async def test_the_result_of_send_all_again_has_its_time(broker, tmp_path, chromium):

@@ -83,6 +83,8 @@ async def test_a_webhook_fails_through_a_restart_until_five_successes(tmp_path, 
             await page.shows(failed, f"{SINKS} td.loss")
             await page.shows(f"alerts is failing: {failed}.", ".verdict.loss")
             await steps.publish(broker, *[b"good"] * 5)
+            await until(lambda: steps.sink(broker).metrics.done == 5)
+            await steps.run_for(broker, 1)
             await page.shows("ok", f"{SINKS} td.here")
 
 
@@ -98,6 +100,8 @@ async def test_a_bridge_fails_through_a_restart_until_five_successes(remote, tmp
         async with visited(edge, tmp_path, chromium, "/#sinks") as (page, _):
             await page.shows("up is failing: 3 of its last 3 messages failed", ".verdict.loss")
             await page.act("Send again")
+            await page.shows("again: waiting.", ".notices")
+            await edge.core.reissued.look()
             await page.shows("again: handed to the receiver, which can still refuse.", ".notices")
             await steps.publish(edge, *[b"good"] * 5, topic=b"out/a")
             await answer(end, 6, 0)
