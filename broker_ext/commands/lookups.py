@@ -74,7 +74,8 @@ class Lookups:
                 (wanted, is_over), self._line = self._line, None
                 try:
                     with suppress(StoreError):  # the callers find their lookups unread
-                        await self._read_finished([one for one in wanted if not one.is_read])
+                        unread = dict.fromkeys(one for one in wanted if not one.is_read)
+                        await self._read_finished(list(unread))  # each large reply only once
                 finally:
                     is_over.set()
                 await asyncio.sleep(0)  # the callers go first

@@ -70,6 +70,25 @@ async def test_a_program_that_reads_no_replies_is_disconnected(
     assert "has not read 50 replies" in caplog.text
 
 
+async def test_no_command_is_read_for_a_program_that_reads_no_replies(broker, connect, monkeypatch):
+    await retain(broker)
+    link, of_broker = await connect()
+    link._transport.pause_reading()
+    for _ in range(20):
+        link.tell(frames.RetainedRequest("#"))
+    await until(lambda: of_broker.is_congested)
+    asked = []
+    monkeypatch.setattr(
+        broker.core.publisher, "command_status", lambda *ids, **_: asked.append(ids)
+    )
+    link.send(frames.CommandRequest("a", 0, for_reply=False), 1000)
+    await until(lambda: 1000 in of_broker.answering)
+    await asyncio.sleep(0)
+    assert asked == []
+    link.close()
+    await until(lambda: not of_broker.answering)
+
+
 async def test_a_burst_of_listings_takes_one_turn_each(connect, monkeypatch):
     turn, turns = 0, []
     monkeypatch.setattr(
@@ -118,6 +137,7 @@ async def test_an_abandoned_request_is_freed_without_the_garbage_collector(
     broker, connect, monkeypatch, kind, end
 ):
     """The broker collects seldom, and a web backend's calls time out all the time."""
+    monkeypatch.setattr("broker_ext.attach.link.CANCELS_MAX", 7)
     command = encode_command("door", "open", id="a", expiry="1h", response_topic="r")
     await broker.core.publisher.publish(command)
     link, of_broker = await connect(LinkPurpose.SUBSCRIBE if kind == "take" else LinkPurpose.WAIT)

@@ -41,14 +41,8 @@ def test_handlers_commands_and_subscriptions_work_over_tls(site):
             assert asyncio.run(echo(program)) == bytes(range(256)) * 2000
             program.send_blocking("door", "open", id="a", expiry="1h")
             assert program.cancel_blocking(id="a")
-            (turn,) = handler_row(site)["turns"]
+            (turn,) = site.ask("outbox_backlog")[0]["handler"]["turns"]
     assert (turn["host"], turn["address"]) == (socket.gethostname(), "127.0.0.1")
-
-
-def handler_row(site):
-    return json.loads(run("outbox", "backlog", "--json", "--data", str(site.folder / "data")).out)[
-        0
-    ]["handler"]
 
 
 @pytest.mark.parametrize(
