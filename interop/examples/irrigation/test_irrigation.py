@@ -74,7 +74,7 @@ def test_a_valve_closes_once_after_the_latest_request(client, valve):
 
 
 def test_a_request_reports_a_valve_that_has_never_connected(client):
-    assert client.post("/devices/lawn/open?minutes=5").json() == "dropped (no_subscriber)"
+    assert client.post("/devices/lawn/open?minutes=5").json() == "pending (no_subscriber)"
 
 
 def test_a_device_is_silent_until_its_next_reading(client):
