@@ -23,5 +23,5 @@ class VendorScript(AddedScript):
         self.add(self.sender, "publish", 1, topic=NEW_TOPIC)
         if self.maybe(0.4):
             self.fault()
-        if filters == [NEW_TOPIC] and self.maybe(0.6):
-            self.add("operator", "resend_all", 1, but=NEW_TOPIC)
+        if filters == [NEW_TOPIC]:
+            self.add("operator", "resend_all", 6, but=NEW_TOPIC)

@@ -57,7 +57,7 @@ class Remote(Attached):
         *Attached.states,
         *(f"link: {what}" for what in ("cut", "long cut", "fatal", "request lost", "reply lost")),
         "link: old connection replaced",
-        *(f"dead letter: {why}" for why in ("ProcessEnded", "CallCutOff")),
+        "dead letter: ProcessEnded",
     )
     attach = URL
     program_type = _Program
