@@ -176,7 +176,7 @@ class AbsentProgram(Site):
 
 
 class RejectingRelease(Site):
-    check, words = "handlers", "handler rejects|rejected many messages"
+    check, words = "handlers", "handler rejects|rejected many messages|is failing"
     alerts = ("HandlerDeadLetters",)
 
     async def cause(self):

@@ -133,15 +133,16 @@ async def test_an_outage_or_an_absent_fleet_comes_before_old_dead_letters(
     readings = programs.Readings()
     await programs.add(broker, readings.store, reject_on=ValueError, wait_on=ConnectionError)
     device = await broker.connect(b"device")
-    await device.deliver(b"s/1", *[b"bad"] * 20)
+    await device.deliver(b"s/1", *[b"bad"] * 20, *[b"1"] * 5)
     await programs.idle(broker)
+    await programs.look(broker)
     async with opened(broker, tmp_path, chromium) as (page, _):
         await asyncio.to_thread(page.shows, "has rejected many messages", ".verdict")
         await device.disconnect()
         await asyncio.to_thread(page.shows, "No client is connected.", ".verdict")
         readings.is_down = True
         await programs.publish(broker, 1)
-        await broker.turns(lambda: len(readings.calls) > 20)
+        await broker.turns(lambda: len(readings.calls) > 25)
         await programs.look(broker, after_ms=10_000)
         await asyncio.to_thread(page.shows, "waits for the end of an outage", ".verdict")
 
