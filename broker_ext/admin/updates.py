@@ -107,7 +107,7 @@ class Updates:
                 part.outdate()
 
     async def _checks(self) -> Any:
-        _, report = await self._health.ready()
+        _, report = await self._health.ready(names_clients=True)
         return report["checks"]
 
     async def _call(self, operation: str, arguments: dict[str, Any]) -> Any:

@@ -29,7 +29,8 @@ class HealthOfShards:
         self._shards = shards
         self._links = links
 
-    async def ready(self) -> tuple[bool, dict[str, Any]]:
+    async def ready(self, *, names_clients: bool = False) -> tuple[bool, dict[str, Any]]:
+        del names_clients  # only the check of commands names clients, and shards refuse commands
         report, own = await asyncio.gather(
             shard_report(self._shards), asyncio.gather(*map(_checks_of, self._links))
         )
