@@ -32,7 +32,6 @@ _CAUSES: Final = {
     "qos0": "it was sent with QoS 0, which has no acknowledgement",
     "restored": "it was waiting in a restored backup, and is not sent again",
     "damaged": "its record is damaged",
-    "forgotten": "an earlier command with its id may have been sent",
 } | {reason: f"the device had {what}" for reason, what in _OBSTACLES.items()}
 
 
@@ -45,6 +44,8 @@ def explained(status: CommandStatus) -> str:
             return f"The device has {'acknowledged it' if status.reply is None else 'replied'}."
         case CommandState.DROPPED:
             return f"The device never got the command: {cause}."
+        case CommandState.UNKNOWN if reason == "forgotten":
+            return "This command is never sent, but an earlier command with its id may have been."
         case CommandState.UNKNOWN:
             return f"The device may have got the command, but has not confirmed it: {cause}."
         case CommandState.PENDING if reason in _OBSTACLES:

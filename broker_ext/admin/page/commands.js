@@ -70,7 +70,7 @@ const recalling = ({ id, device }) => ({
 async function recall({ id, device }) {
   const { recalled, command } = await change("command_recall", { id });
   if (!command) throw new Error("The broker has forgotten the command.");
-  if (!recalled) throw new Error(`The command was not recalled. ${command.text}`);
+  if (!recalled) throw new Error(command.text);
   announce(html`Recalled <bdi>${id}</bdi>. <bdi>${device}</bdi> will never get it.`);
 }
 

@@ -115,3 +115,23 @@ def test_shards_refuse_a_move(tmp_path):
     for data in tmp_path / "shards", tmp_path / "shards" / "shard-0":
         assert "without --move" in run(data, "backup", tmp_path / "backup", "--move").output
     assert not (tmp_path / "backup").exists()
+
+
+def test_a_restore_does_not_call_a_command_unsent_that_followed_a_move(tmp_path):
+    old, new, restored = (tmp_path / name for name in ("old", "new", "restored"))
+    move(stopped_store(old), new)
+    with BackgroundBroker(data=new) as running:
+        running.send("door", "open", id="b", expiry="1h")
+    must_run(new, "backup", tmp_path / "nightly")
+    must_run(restored, "restore", tmp_path / "nightly")
+    with BackgroundBroker(data=restored) as running:
+        assert str(running.status("b")) == GIVEN_UP
+
+
+def test_a_recall_after_a_move_says_that_the_command_is_never_sent(tmp_path):
+    move(stopped_store(tmp_path / "old"), new := tmp_path / "new")
+    with BackgroundBroker(data=new) as running:
+        running.send("door", "open", id="b", expiry="1h")
+        done = run(new, "commands", "--recall", "b")
+    assert done.exit_code == 1
+    assert "This command is never sent" in done.output

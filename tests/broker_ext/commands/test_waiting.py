@@ -266,6 +266,13 @@ async def test_a_repeat_after_the_deadline_of_its_order_sends_nothing(broker):
     await door.quiet()
 
 
+async def test_the_log_names_each_device_without_a_subscription_once(broker, caplog):
+    for name, device in ("a", "sleeper"), ("b", "sleeper"), ("c", "mistyped"):
+        await send(broker, name, device=device)
+        assert await status(broker, name) == "pending (no_subscriber)"
+    assert [caplog.text.count(f"id {one!r}") for one in ("sleeper", "mistyped")] == [1, 1]
+
+
 async def test_a_topic_takes_a_limited_number_of_unsent_commands(broker, monkeypatch):
     monkeypatch.setattr(service, "TOPIC_COMMANDS_MAX", 2)
     await send(broker, "a")
