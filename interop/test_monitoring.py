@@ -51,7 +51,7 @@ async def monitored(folder, monkeypatch, **settings):
     """Yield a broker with its admin API, and with the surroundings that its checks look at."""
     require("promtool")
     site = SimpleNamespace(is_listening=True, keys=[], validities=[], is_failing=False)
-    site.is_outdated, site.checks_left = False, 0
+    site.is_outdated, site.checks_left, site.is_shut = False, 0, False
     site.disk = SimpleNamespace(total=10**12, free=10**11)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: site.disk)
     async with running(**settings) as site.broker:
@@ -65,6 +65,7 @@ async def monitored(folder, monkeypatch, **settings):
             has_failing_access_server=lambda: site.is_failing,
             has_outdated_files=lambda: asyncio.sleep(0, site.is_outdated),
             password_checks_left=lambda: site.checks_left,
+            shuts_out_programs=lambda: site.is_shut,
         )
         operations = Operations(core, validities=validities)
         listener = AdminListener(operations, checks, AdminSettings(bind="127.0.0.1:0"), folder, ())
@@ -91,6 +92,7 @@ CHECKS = {
     "handlers": ("ProgramAbsent", "program.absent|without their program|program is stopped"),
     "acl": ("FleetIsShutOut", "fleet denied|ACL denies"),
     "access": ("HealthCheckWarns", "access file cannot be loaded"),
+    "attach": ("HealthCheckWarns", "no program can attach"),
     "passwords": ("HealthCheckWarns", "2,000 password check"),
     "retained": ("HealthCheckWarns", "90% of max_retained_messages"),
     "delayed": ("HealthCheckWarns", "new delays are refused"),
@@ -156,8 +158,8 @@ async def upset_by_traffic(broker, check):
 async def upset(site, check):
     broker, core, now_ms = site.broker, site.broker.core, site.broker.clock.now_ms()
     match check:
-        case "listeners" | "topics" | "access" | "passwords":
-            site.is_outdated = check == "access"
+        case "listeners" | "topics" | "access" | "passwords" | "attach":
+            site.is_outdated, site.is_shut = check == "access", check == "attach"
             site.is_listening, site.is_failing = check != "listeners", check == "topics"
             site.checks_left = 2000 if check == "passwords" else 0
         case "store":

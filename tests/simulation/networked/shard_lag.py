@@ -16,7 +16,9 @@ _CAUSES = ("has a disk", "NATS", "is paused", CATCHES_UP)
 _OF_SURPLUS = ("not-subscribed", "receipt-twice", "wrong-count", "needless-reset")
 _OF_RETAINED = ("wrong-retained", "lost-retained")
 
-LAG = cite("late on a shard", "shards", "before the messages that it has not read yet")
+LAG = cite(
+    "late on a shard", "broker_ext/shards/README.md", "before the messages that it has not read yet"
+)
 SEAT = cite("seat of an ended group", "shards", "is assigned to one shard that has online members")
 
 

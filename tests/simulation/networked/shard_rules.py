@@ -34,7 +34,9 @@ RESET = "shard-given-up"
 DEAD_DISK = cite("dead disk of a shard", "shards", "whose session was lost with the disk")
 CRASH = cite("crash of a shard", "events", "`crash`")
 LOSS_OF_GROUP = cite("loss of a group", "shards", "`history` lists a loss for each affected group")
-UNKNOWN = cite("shard unknown", "shards", "a `gap` event with the reason `shard-unknown`")
+UNKNOWN = cite(
+    "shard unknown", "broker_ext/shards/README.md", "a `gap` event with the reason `shard-unknown`"
+)
 JOINT_START = cite(
     "joint start", "shards", "wait for each other at the first start, and after a split"
 )
