@@ -123,6 +123,26 @@ def test_a_new_secret_is_refused_until_the_file_has_its_address_again(part, old,
 
 
 @pytest.mark.parametrize(
+    ("before", "after", "is_refused"),
+    [
+        (None, {"Content-Type": "application/json"}, False),
+        ({"X-Tenant": "acme"}, {"X-Tenant": "acme", "Accept": "*/*"}, False),
+        ({"X-Tenant": "acme"}, {"X-Tenant": "globex"}, True),
+    ],
+)
+def test_an_added_header_does_not_hold_back_a_token(
+    before, after, is_refused, started, monkeypatch
+):
+    hook = PARTS["token"]["sinks"]["erp"]
+    if before:
+        monkeypatch.setitem(hook, "headers", before)
+    edits, file = started("token")
+    sinks = {"erp": hook | {"headers": after}}
+    file.write_text(yaml.safe_dump({"plugins": {PLUGIN: {"sinks": sinks}}}))
+    assert bool(edits.review().refusals) == is_refused
+
+
+@pytest.mark.parametrize(
     ("old", "new", "is_refused"),
     [
         ("ann", "bob", True),
