@@ -18,8 +18,8 @@ AMQTT = ("-m", "amqtt.scripts.broker_script")
 
 
 def test_a_valid_configuration_passes_while_its_broker_is_running(tmp_path: Path) -> None:
-    at = ("--data", str(tmp_path / "data"), "--bind", "127.0.0.1:0")
-    with serving(*at) as broker:
+    at = ("--data", str(tmp_path / "data"))
+    with serving(*at, "--bind", "127.0.0.1:0") as broker:
         ended = run("serve", *at, "--bind", "{}:{}".format(*broker.address), "--check-config")
     assert (ended.code, ended.err) == (0, "")
     line, _, _ = broker.line.partition("; page ")

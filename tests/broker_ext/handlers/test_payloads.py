@@ -103,7 +103,7 @@ async def test_invalid_payloads_count_as_errors_and_stay_out_of_the_log(
     await publish(broker, *["secret"] * IN_A_ROW_MIN)
     await idle(broker)
     await look(broker)
-    assert (calls, list(problems(broker))) == ([], ["topics_rejected"])
+    assert (calls, list(problems(broker))) == ([], ["handler_fails", "topics_rejected"])
     assert b"secret" in (await dead_letters(broker))[0].said
     assert (caplog.text.count("does not fit"), "secret" in caplog.text) == (1, False)
 
