@@ -96,6 +96,8 @@ def test_without_its_listener_a_broker_for_programs_is_not_ready(site, fault, ha
             options = dict.fromkeys(("cert_file", "key_file"), str(site.tokens))
         with site.serving(**options, **{} if has_option else {"attach_token_file": ""}):
             failing = [name for name, one in checks(site).items() if one["state"] == "failing"]
+            failures = site.ask("reload")["failures"]
+    assert len(failures) == (has_option and fault == "certificate"), "a reload opens no listener"
     assert failing == (["attach"] if has_option else [])
 
 
