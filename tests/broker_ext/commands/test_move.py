@@ -90,9 +90,7 @@ def test_a_copy_reports_the_commands_that_it_gives_up(tmp_path):
         assert "given up unsent commands" in run(copy, "health").output
 
 
-def test_each_move_and_no_migration_makes_new_ids_doubtful_for_an_hour(tmp_path):
-    """A move's backup may have been used before, and that server may have sent the id."""
-
+def test_only_a_restore_makes_new_ids_doubtful_for_an_hour(tmp_path):
     def recalls(data, name, **options):
         with BackgroundBroker(data=data, **options) as running:
             is_certain = running.cancel(id=running.send("door", "", id=name, expiry="1m"))
@@ -103,8 +101,8 @@ def test_each_move_and_no_migration_makes_new_ids_doubtful_for_an_hour(tmp_path)
     old = stopped_store(tmp_path / "old")
     must_run(old, "migrate", "--from", "sqlite", "--to", "lmdb")
     assert recalls(old, "migrated", store="lmdb")
-    assert not recalls(move(old, tmp_path / "new"), "moved", store="lmdb")
-    assert not recalls(move(tmp_path / "new", tmp_path / "third"), "again", store="lmdb")
+    assert recalls(move(old, tmp_path / "new"), "moved", store="lmdb")
+    assert not recalls(restored(tmp_path / "new", tmp_path / "third"), "restored", store="lmdb")
 
 
 @pytest.mark.linux("shards")
@@ -117,21 +115,29 @@ def test_shards_refuse_a_move(tmp_path):
     assert not (tmp_path / "backup").exists()
 
 
-def test_a_restore_does_not_call_a_command_unsent_that_followed_a_move(tmp_path):
-    old, new, restored = (tmp_path / name for name in ("old", "new", "restored"))
-    move(stopped_store(old), new)
-    with BackgroundBroker(data=new) as running:
+def restored(old, new):
+    must_run(old, "backup", backup := new.with_name(f"for-{new.name}"))
+    must_run(new, "restore", backup)
+    return new
+
+
+def recall_of_a_new_id(data):
+    with BackgroundBroker(data=data) as running:
+        return run(data, "commands", "--recall", running.send("door", "", id=data.name, expiry=900))
+
+
+def test_a_recall_is_certain_after_a_move_but_not_after_a_restore(tmp_path):
+    move(stopped_store(tmp_path / "old"), moved := tmp_path / "moved")
+    assert recall_of_a_new_id(moved).exit_code == 0
+    done = recall_of_a_new_id(copy := restored(moved, tmp_path / "copy"))
+    assert (done.exit_code, "This command is never sent" in done.output) == (1, True)
+    move(copy, again := tmp_path / "again")
+    assert recall_of_a_new_id(again).exit_code == 1, "the hour after the restore goes on"
+
+
+def test_a_second_restore_does_not_call_a_command_unsent(tmp_path):
+    first = restored(stopped_store(tmp_path / "old"), tmp_path / "first")
+    with BackgroundBroker(data=first) as running:
         running.send("door", "open", id="b", expiry="1h")
-    must_run(new, "backup", tmp_path / "nightly")
-    must_run(restored, "restore", tmp_path / "nightly")
-    with BackgroundBroker(data=restored) as running:
+    with BackgroundBroker(data=restored(first, tmp_path / "second")) as running:
         assert str(running.status("b")) == GIVEN_UP
-
-
-def test_a_recall_after_a_move_says_that_the_command_is_never_sent(tmp_path):
-    move(stopped_store(tmp_path / "old"), new := tmp_path / "new")
-    with BackgroundBroker(data=new) as running:
-        running.send("door", "open", id="b", expiry="1h")
-        done = run(new, "commands", "--recall", "b")
-    assert done.exit_code == 1
-    assert "This command is never sent" in done.output
