@@ -270,7 +270,7 @@ async def test_the_drop_deletes_only_the_named_topic_and_period(broker, operator
     await operator.send([1, "later"], topic=topic)
     await operator.follow("outbox drop", report)
     left = [one.message.payload for one in await dead_letters(broker)]
-    assert (left, problems(broker)) == ([b"earlier", b"other", b"later"], {})
+    assert (left, list(problems(broker))) == ([b"earlier", b"other", b"later"], ["handler_fails"])
 
 
 async def test_an_earlier_dead_letter_does_not_keep_a_dropped_topic_listed(broker, operator):
@@ -279,7 +279,7 @@ async def test_an_earlier_dead_letter_does_not_keep_a_dropped_topic_listed(broke
     for _ in range(2):
         await operator.send(["bad"] * 25)
         await operator.follow("outbox drop")
-        assert (len(await dead_letters(broker)), problems(broker)) == (1, {})
+        assert (len(await dead_letters(broker)), list(problems(broker))) == (1, ["handler_fails"])
 
 
 async def test_one_drop_ends_a_burst_of_many_topics_and_spares_other_queues(broker, operator):
@@ -328,7 +328,7 @@ async def test_a_rejected_topic_is_repaired_from_before_the_last_restart(broker,
         await operator.deploy()
         await operator.send(["1.5"] * count, topic=b"s/old")
     await operator.send(["bad"])
-    assert list(problems(broker)) == ["topics_rejected"]
+    assert list(problems(broker)) == ["handler_fails", "topics_rejected"]
     report, payloads = await operator.report(), []
     if repair == "replay":
         await broker.restart()

@@ -215,7 +215,7 @@ async def test_a_day_of_trimming_is_told_hourly_and_listed_for_another_day(progr
         assert sum(one.messages for one in recorded) == 48
         assert "replay" not in problems(broker)["handler_gap"], "the history keeps nothing"
         await idle(broker, 24 * HOUR_MS)
-        assert problems(broker) == {}
+        assert list(problems(broker)) == ["handler_fails"], "no message has succeeded since"
 
 
 @pytest.mark.parametrize("name", ["app", "n" * 300])
