@@ -337,7 +337,8 @@ async def test_a_rejected_topic_is_repaired_from_before_the_last_restart(broker,
         assert "s/old" in await operator.follow("outbox dead-letters")
     await operator.follow(repair, report)
     dropped = 14 - len(await dead_letters(broker))
-    assert (payloads.count(b"1.5") + dropped, problems(broker)) == (13, {})
+    left = [] if repair == "replay" else ["handler_fails"]  # a drop is no success
+    assert (payloads.count(b"1.5") + dropped, list(problems(broker))) == (13, left)
 
 
 async def test_problems_works_while_the_dead_letters_cannot_be_counted(operator, monkeypatch):
