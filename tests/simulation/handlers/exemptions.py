@@ -20,6 +20,7 @@ EXPIRES_IN_WAIT = cite(
     "broker_ext/attach/README.md",
     "a message that expires during that wait is still handled",
 )
+EXPIRES_ON_LINK = cite("expired on the link", "remote", "can reach the handler after its expiry")
 CRASH_UNCOUNTED = cite(
     "crash beside a redelivery",
     "broker_ext/handlers/runner.py",

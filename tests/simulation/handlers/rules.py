@@ -69,7 +69,7 @@ def _attributes(evidence, handler):
             yield handler.finding("wrong-publisher", f"{message} is from {got.publisher!r}", got.at)
         expired = message.routed + evidence.lifetime_s(message)[1]
         is_late = got.at > expired + TRANSIT_S and not handler.may_be_reissued(message.sent, got.at)
-        if is_late and not _has_waited_for_old_call(evidence, got, expired):
+        if is_late and not any(excuse(evidence, got, expired) for excuse in _LATE_CALLS):
             yield handler.finding("expired", f"{message} has expired", got.at)
         if got.key != first.key:
             yield handler.finding("wrong-id", f"{message} has the id of {first.key}", got.at)
@@ -85,6 +85,16 @@ def _has_waited_for_old_call(evidence, got, expired):
     old = (one for one in evidence.of(Called) if one.call in ended)
     has_waited = any(_is_killed_since(evidence, one, expired) for one in old)
     return evidence.grants(exemptions.EXPIRES_IN_WAIT if has_waited else None)
+
+
+def _was_on_a_slow_link(evidence, got, expired):
+    """Whether a fault of the link has lasted from before the expiry until the call."""
+    faults = evidence.time.link_faults
+    is_held = any(first < expired + TRANSIT_S and got.at < last for first, last in faults)
+    return evidence.grants(exemptions.EXPIRES_ON_LINK if is_held else None)
+
+
+_LATE_CALLS = _has_waited_for_old_call, _was_on_a_slow_link
 
 
 # ------------------------------------------------------------------------------------ conservation

@@ -81,8 +81,9 @@ class Timeline:
         self._has_rules = any(self.values("filters"))
         self.troubles = sorted(self.faults + outages)
         self.troubles = sorted([*self.troubles, *self._throttled(of(Sent))])
+        self.link_faults = list(_spans(of(LinkTrouble)))
         self.of_program = copy(self)
-        self.of_program.troubles = sorted([*self.troubles, *_spans(of(LinkTrouble))])
+        self.of_program.troubles = sorted([*self.troubles, *self.link_faults])
 
     def rate(self):
         """Return the messages that a client may publish in a second."""
