@@ -109,7 +109,7 @@ def test_serve_accepts_the_arguments_of_the_unit_and_the_container(
     config = tmp_path / "broker.yaml"
     config.write_text("listeners: {default: {bind: '127.0.0.1:0'}}")
     (command,) = commands((DEPLOY / file).read_text())
-    arguments = re.sub(r"/\S+\.yaml", str(config), command).split()
+    arguments = re.sub(r"/\S+\.yaml", str(config), command).replace("--data /data", "").split()
     ended = run(*arguments, "--data", str(tmp_path / "data"), "--check-config")
     assert (ended.code, ended.err) == (0, "")
 

@@ -98,7 +98,7 @@ async def test_a_failing_handler_comes_before_an_absent_fleet(broker, tmp_path, 
     async with visited(broker, tmp_path, chromium) as (page, _):
         await page.shows("No client is connected.", ".need")
         await page.click("Events")
-        await page.shows("has failed to handle messages", ".verdict")
+        await page.shows("app is failing", ".verdict")
 
 
 @pytest.mark.parametrize("qos", ["QoS 0", "QoS 1"])
