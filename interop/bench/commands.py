@@ -22,6 +22,7 @@ import tempfile
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import ExitStack, suppress
+from datetime import UTC, datetime
 from functools import partial
 from itertools import batched, product
 from pathlib import Path
@@ -353,12 +354,13 @@ def _megabytes() -> float:
 
 
 async def _fill(count: int, broker: DurableBroker, _go: Go) -> float:
-    """Return the growth of memory. No device connects, so each command expires after a second."""
+    """Return the growth of memory. Each command ends at once, because its deadline has passed."""
     async with broker:
         before_mb = _megabytes()
         for numbers in batched(range(count), FILL_WIDTH, strict=False):
+            now = datetime.now(UTC)
             sends = (
-                broker.send(f"door-{n % FILL_WIDTH}", "open", id=f"order-{n}", expiry=1)
+                broker.send(f"door-{n % FILL_WIDTH}", "open", id=f"order-{n}", expiry=now)
                 for n in numbers
             )
             await asyncio.gather(*sends)
