@@ -160,7 +160,7 @@ def test_a_journal_of_a_later_release_is_refused(port):
         Commander("j.db", port=port)
 
 
-def test_an_mqtt_3_reply_names_the_id_in_its_topic_and_proves_the_delivery(port):
+def test_an_mqtt_3_reply_names_the_id_in_its_topic(port):
     door = Device(port, "door")
     door.paho.manual_ack_set(True)
     with broker(port), door, Commander("j.db", port=port, replies="replies/#") as commander:
@@ -171,7 +171,8 @@ def test_an_mqtt_3_reply_names_the_id_in_its_topic_and_proves_the_delivery(port)
         door.deliver("replies/other/b", "on another topic")
         door.deliver("replies/door/a", "opened")
         assert commander.reply("a", TIMEOUT_S) == b"opened"
-        assert [str(one) for one in commander.commands()] == ["delivered", "pending"]
+        replies = [(str(one), one.reply) for one in commander.commands()]
+        assert replies == [("pending", b"opened"), ("pending", None)]
 
 
 def test_the_first_reply_on_the_response_topic_is_kept_while_the_backend_is_offline(port):

@@ -188,7 +188,9 @@ def test_a_device_is_registered_commanded_and_revoked_after_a_start_without_the_
             assert backend.request("GET", "/online") == ["lamp"]
         wait_until(lambda: backend.request("GET", "/online") == [])
         unheard = send("nobody")
-        wait_until(lambda: state(unheard) == "dropped")
+        assert state(unheard) == "pending"
+        backend.request("DELETE", f"/commands/{unheard}")
+        assert state(unheard) == "dropped"
         with backend.register("curious") as curious:
             curious.subscribe("cmd/#")
             queued = send("lamp")
@@ -339,7 +341,9 @@ def test_a_kill_of_all_attached_workers_disconnects_no_device(database, tmp_path
             assert backend.request("GET", "/online") == [one.client_id for one in fleet.devices]
             send = "POST", "/devices/nobody/commands?payload=on"
             command = f"/commands/{backend.request(*send)['id']}"
-            wait_until(lambda: backend.request("GET", command)["state"] == "dropped")
+            assert backend.request("GET", command)["state"] == "pending"
+            backend.request("DELETE", command)
+            assert backend.request("GET", command) == {"state": "dropped", "reason": "cancelled"}
             devices.close()
             broker.close()
             assert backend.request("GET", "/online") == backend.request(*send) == 503

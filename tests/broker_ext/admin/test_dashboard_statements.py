@@ -88,11 +88,10 @@ async def test_the_result_of_send_all_again_has_its_time(broker, tmp_path, chrom
 async def test_a_failing_handler_comes_before_an_absent_fleet(broker, tmp_path, chromium):
     readings = programs.Readings()
     await programs.add(broker, readings.store, reject_on=ValueError)
+    await programs.add(broker, readings.store, "repaired", ["r/#"], reject_on=ValueError)
     device = await broker.connect(b"device")
+    await device.deliver(b"r/1", *[b"bad"] * 20, *[b"1"] * 5)
     await device.deliver(b"s/1", *[b"bad"] * 20)
-    await programs.idle(broker)
-    readings.is_down = True
-    await device.deliver(b"s/1", b"1")
     await device.disconnect()
     await programs.idle(broker)
     async with visited(broker, tmp_path, chromium) as (page, _):
