@@ -105,6 +105,7 @@ def check_that_every_row_is_kept(text, *prefixes):
     assert stored_values("readings.db") == list(range(READINGS))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("source", FILES)
 @pytest.mark.parametrize("page", FILES)
 def test_a_handler_is_copied_for_a_second_topic(page, source):

@@ -131,6 +131,7 @@ async def test_many_bytes_are_read_in_turns_and_in_order(monkeypatch):
     assert read == data + b"late"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("end", ["cancel", "close"])
 @pytest.mark.parametrize("kind", ["outcome", "reply", "take", "publish"])
 async def test_an_abandoned_request_is_freed_without_the_garbage_collector(

@@ -23,6 +23,7 @@ async def findings(broker, directory):
     return [(one["client_id"], one["kind"]) for one in rows], checks
 
 
+@pytest.mark.thorough
 async def test_a_healthy_day_with_deploys_and_bad_payloads_raises_no_warning(
     broker, tmp_path, seed
 ):

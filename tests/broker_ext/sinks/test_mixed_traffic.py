@@ -22,6 +22,7 @@ def limited(status, rate):
     return lambda at_s: answer(None, 1000 * at_s)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("outage_s", [0, 5])
 @pytest.mark.parametrize("share", [0.02, 0.2])
 @pytest.mark.parametrize("traffic", [BUSY, FAST, MANY_TOPICS, ONE_TOPIC], ids=str)
@@ -32,6 +33,7 @@ def test_random_refusals_stall_neither_qos(traffic, share, outage_s):
     assert max(result.qos0.median_s, result.qos1.median_s) < 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("bad_status", [404, 503])
 @pytest.mark.parametrize(("share", "bad"), [(0, 0.03), (0.05, 0.01), (0.2, 0.03)])
 @pytest.mark.parametrize("topics", [1, 10, 500])
@@ -86,6 +88,7 @@ def test_qos_0_continues_after_a_429_although_a_stored_message_is_always_in_flig
     assert result.qos0.median_s < 0.5
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("takes_s", [0.1, 0.5, 2, 5])
 @pytest.mark.parametrize(("qos0", "qos1"), [(100, 0), (10, 1)])
 def test_a_device_that_is_refused_slowly_stalls_no_other(qos0, qos1, takes_s):

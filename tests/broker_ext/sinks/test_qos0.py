@@ -210,6 +210,7 @@ async def test_a_message_that_alone_is_refused_blocks_no_other_topic_and_is_drop
         assert (sink(broker).metrics.dropped_qos0, sink(broker).trouble) == (1, "")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("workers", "topics"), [(1, 1), (4, 1), (4, 30)])
 @pytest.mark.parametrize("status", [302, 401, 404, 429, 503])
 async def test_an_endpoint_that_refuses_all_loses_nothing_and_is_reported(status, workers, topics):
@@ -316,6 +317,7 @@ async def test_a_503_beside_qos_0_costs_a_stored_message_no_attempt_and_no_pause
         assert bodies(receiver) == [b"reading", *[b"alarm"] * 4, b"next reading"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("bad_readings", [0, 100])
 async def test_a_stored_message_that_always_gets_503_uses_up_its_attempts(bad_readings):
     async with webhook(retry=(1, 1)) as (broker, receiver):

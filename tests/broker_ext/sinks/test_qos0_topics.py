@@ -62,6 +62,7 @@ def test_a_long_backlog_uses_several_workers_and_its_last_values_go_alone():
     assert rounds[-BACKLOG_MAX:] == [[number] for number in range(100 - BACKLOG_MAX, 100)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("status", [429, 503])
 @pytest.mark.parametrize("topics", [1, 3, 50, 200])
 @pytest.mark.parametrize("rate", [2, 10, 50])

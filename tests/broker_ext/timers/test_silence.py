@@ -218,6 +218,7 @@ async def test_a_value_that_a_bridge_resends_is_no_sign_of_life(
     assert await watch.after(0) == (["active s/hall"] if is_sign else [])
 
 
+@pytest.mark.thorough
 async def test_a_value_that_may_be_resent_gives_its_source_the_grace_once():
     async def report_after_connect():
         client = await watch.broker.dial()
