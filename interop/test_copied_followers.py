@@ -164,6 +164,7 @@ def test_a_copy_is_refused_until_it_has_its_own_position(broker, program):
         wait_until(lambda: program.payloads() == [b"1", b"2", b"3", b"4"])
 
 
+@pytest.mark.nightly
 def test_a_follower_resumes_from_the_position_that_its_old_version_has_saved(broker, program):
     publish(broker, b"1")
     with Follower("sensors/#", port=broker.port) as follower:

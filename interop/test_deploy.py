@@ -240,6 +240,7 @@ def test_the_general_alert_leaves_client_problems_to_their_own_rules(tmp_path: P
     check_alerts(tmp_path, [({series % labels: values}, due) for labels, values, due in cases])
 
 
+@pytest.mark.nightly
 def test_a_handler_raises_alerts_only_for_lasting_or_widespread_trouble(tmp_path: Path) -> None:
     busy, quiet = {"handler_handled_total": "0+600x80"}, {"handler_handled_total": "0x80"}
     rejects = 'client_problems{kind="handler_rejects"}'

@@ -58,7 +58,7 @@ def send(port, topic, payloads):
             sent.wait_for_publish(TIMEOUT_S)
 
 
-@pytest.mark.campaign
+@pytest.mark.nightly
 @pytest.mark.parametrize(("recipe", "qos"), [("Mirror", 1), ("Mirror", 2), ("To Mosquitto", 2)])
 def test_a_recipe_neither_loses_nor_loops_when_either_side_restarts(
     recipe, qos, tmp_path, monkeypatch

@@ -25,6 +25,7 @@ def example(port, database, *flags):
         yield process
 
 
+@pytest.mark.nightly
 def test_each_reading_is_stored_once_across_kills_of_backend_broker_and_database(tmp_path):
     sent = []
 

@@ -33,6 +33,7 @@ def traffic(per_minute, minutes):
     return {METRIC: list(accumulate(map(per_minute, range(minutes + 1))))}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("left", "lasts", "period"),
     [

@@ -30,6 +30,7 @@ def accept_slowly(listener, context):
         tls.recv(4096)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("timeout_s", [60, math.inf])
 def test_the_timeout_of_aiomqtt_covers_the_handshake(tmp_path, timeout_s):
     certificate, key = self_signed(tmp_path)

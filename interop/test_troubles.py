@@ -89,9 +89,27 @@ FIRST_ATTEMPT_S = 3
 DATABASE_ERROR = r"OperationalError|PoolTimeout|AdminShutdown"
 
 
+EACH_MERGE = {
+    programs.Readme,
+    programs.Tutorial,
+    programs.Receiving,
+    programs.Attached,
+    programs.WebhookReceiver,
+    programs.Follower,
+    programs.PahoDevice,
+}
+"""One program of each way to receive messages. The other rows are ``nightly``."""
+
+
 def column(trouble):
     cells = ((kind, row[TROUBLES.index(trouble)]) for kind, row in TABLE.items())
-    cases = [pytest.param(kind, cell, id=kind.__name__) for kind, cell in cells if cell]
+    cases = [
+        pytest.param(
+            kind, cell, id=kind.__name__, marks=() if kind in EACH_MERGE else pytest.mark.nightly
+        )
+        for kind, cell in cells
+        if cell
+    ]
     return pytest.mark.parametrize(("kind", "outcome"), cases)
 
 
@@ -201,6 +219,7 @@ def test_the_model_rejects_each_bad_payload_and_ignores_other_fields(deployment,
     wait_until(lambda: deployment.count("dead") == len(bad))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("kind", "outcome"),
     [(programs.Receiving, RETRIES), (programs.Batches, RETRIES), (programs.Ordered, FAILS)],
@@ -220,6 +239,7 @@ def test_a_mistyped_attribute_of_the_model_rejects_no_message(deployment, kind, 
     assert deployment.count("dead") == 0
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", [programs.Django, programs.DjangoOnSqlite])
 def test_django_rejects_a_run_of_readings_that_are_not_finite(deployment, kind):
     """Unlike in `violations`, the program is as printed, without IntegrityError in `reject_on`."""
@@ -233,6 +253,7 @@ def test_django_rejects_a_run_of_readings_that_are_not_finite(deployment, kind):
     wait_until(lambda: deployment.count("dead") == 200)
 
 
+@pytest.mark.nightly
 def test_django_does_not_retry_a_topic_that_is_too_long_for_its_column(deployment):
     program = programs.Django(deployment).started()
     with program.sensor() as sensor:

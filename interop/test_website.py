@@ -30,6 +30,7 @@ def site(tmp_path_factory):
     return folder.as_uri()
 
 
+@pytest.mark.nightly
 def test_the_search_finds_sections(site, chromium):
     def search(query):
         chromium.get(f"{site}/search.html?q={quote(query)}")

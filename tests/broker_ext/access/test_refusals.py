@@ -43,8 +43,8 @@ MARKS = {
     AMQTT: (),
     PROGRAM: pytest.mark.thorough,
     SERVE: pytest.mark.campaign,
-    CHECK: pytest.mark.campaign,
-    SCRIPT: pytest.mark.campaign,
+    CHECK: pytest.mark.nightly,
+    SCRIPT: pytest.mark.nightly,
     SHARDS: (pytest.mark.campaign, pytest.mark.nightly, pytest.mark.linux("shards")),
 }
 

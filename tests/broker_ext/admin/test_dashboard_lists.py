@@ -131,6 +131,7 @@ async def test_a_dead_letter_that_fails_again_is_listed_again(broker, tmp_path, 
     assert record.actor == b"the page"
 
 
+@pytest.mark.nightly
 async def test_a_slow_list_is_refreshed_rarely_and_a_hidden_tab_asks_for_nothing(
     broker, tmp_path, chromium, monkeypatch
 ):

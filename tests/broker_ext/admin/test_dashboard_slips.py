@@ -138,6 +138,7 @@ async def test_a_question_that_misses_a_group_is_asked_again(broker, tmp_path, c
         await page.shows("the group's 9 queued messages will be", QUESTION)
 
 
+@pytest.mark.nightly
 async def test_a_publish_asks_before_it_replaces_or_deletes_a_retained_message(
     broker, tmp_path, chromium
 ):

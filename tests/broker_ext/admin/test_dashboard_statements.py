@@ -30,6 +30,7 @@ def webhook(receiver):
     return (WebhookSettings(name="alerts", filters=("alerts/#",), url=receiver.url),)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("expiry", "warning"),
     [

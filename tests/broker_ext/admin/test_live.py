@@ -401,6 +401,7 @@ async def test_tab_passes_a_running_list_and_enters_a_paused_one(broker, tmp_pat
         assert await after_the_list() == "Payload"
 
 
+@pytest.mark.nightly
 async def test_several_windows_watch_and_publish(broker, tmp_path, chromium):
     first = chromium.current_window_handle
     async with visited(broker, tmp_path, chromium, "/#live") as (page, operator):

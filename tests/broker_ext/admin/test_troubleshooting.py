@@ -134,6 +134,7 @@ def test_the_command_line_answers_the_five_questions(asked: ServedFleet) -> None
     assert all(one in top for one in (lost.partition(" ago")[0][:18], "meter", "1 dead letter"))
 
 
+@pytest.mark.nightly
 def test_the_dashboard_answers_the_five_questions(asked: ServedFleet, chromium: WebDriver) -> None:
     page = Page(chromium)
     chromium.get(link_to(asked.url, asked.token))

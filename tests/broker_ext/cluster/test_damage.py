@@ -82,6 +82,7 @@ async def hosts(
     await found.stop()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
 async def test_a_flipped_bit_on_one_nats_server_loses_no_record(
     is_leader: bool, hosts: Hosts, servers: NatsServers

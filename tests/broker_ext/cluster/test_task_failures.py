@@ -18,7 +18,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.linux("each host has a loopback address of its own")
 
 
-@pytest.mark.campaign
+@pytest.mark.nightly
 async def test_an_embedded_node_outlasts_a_bug_in_each_task(trio, monkeypatch, caplog):
     a, b, _ = trio
     await start(a)

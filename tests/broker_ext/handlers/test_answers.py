@@ -236,7 +236,7 @@ async def test_a_message_of_subscribe_cannot_answer(broker):
             message.publish("out")
 
 
-@pytest.mark.thorough
+@pytest.mark.nightly
 @pytest.mark.parametrize("fails", [False, True])
 async def test_a_message_that_the_program_keeps_does_not_keep_its_list(broker, fails):
     kept = []

@@ -13,6 +13,7 @@ from broker_ext.sessions.fingerprints import FINGERPRINT_KEY
 from broker_ext.wire import Properties, Property, Puback, Pubcomp, Publish, Pubrec, Pubrel
 from storage.api import RECEIVED
 from tests.storage.harness import Memory, OnDisk, scratch
+from tests.support.cases import nightly_except
 from tests.support.mqtt import Broker, Client, running
 from tests.support.receiver import Receiver
 
@@ -339,7 +340,7 @@ async def test_messages_that_were_never_sent_arrive_without_dup(broker: Broker, 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("how", INTERRUPTIONS)
-@pytest.mark.parametrize("count", [3, 150, 700])
+@pytest.mark.parametrize("count", nightly_except([3, 150], [3, 150, 700]))
 async def test_reconnects_lose_no_message_and_repeat_no_acknowledged_message(
     broker: Broker, how: str, count: int
 ) -> None:

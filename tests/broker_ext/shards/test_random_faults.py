@@ -24,6 +24,7 @@ TURNS = 12
 FILTERS = {b"device": b"cmd/device/+", b"group": b"$share/g/cmd/group/+"}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(2))
 async def test_every_command_has_one_delivery_or_none_and_one_receipt(tmp_path, disk, seed):
     chance = random.Random(seed)  # noqa: S311
