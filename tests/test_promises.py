@@ -1,11 +1,15 @@
 """Each promise of DESIGN.md has a test, and each file that the design documents name exists.
 
-A test declares its promise with a marker such as ``@pytest.mark.promise("P5")``.
+A test declares its promise with a marker such as ``@pytest.mark.promise("P5")``. A promise with
+several claims has a lettered row for each (P22a, P22b, ...), and each row needs its own test. A
+marker may name the whole group (P22), as the simulation does, but then proves none of its rows.
 """
 
 import ast
 import re
+from itertools import groupby
 from pathlib import Path
+from string import ascii_lowercase
 
 import pytest
 
@@ -19,7 +23,12 @@ DESIGN = (ROOT / "DESIGN.md").read_text()
 
 def promised() -> list[str]:
     """The promises of DESIGN.md, in its order."""
-    return re.findall(r"^\| (P\d+) \|", DESIGN, re.MULTILINE)
+    return re.findall(r"^\| (P\d+[a-z]?) \|", DESIGN, re.MULTILINE)
+
+
+def group_of(promise: str) -> str:
+    """P22 for P22a, and P5 for P5."""
+    return promise.rstrip(ascii_lowercase)
 
 
 def marked() -> set[str]:
@@ -36,11 +45,16 @@ def marked() -> set[str]:
 
 
 def test_promises_are_numbered() -> None:
-    assert promised() == [f"P{i}" for i in range(1, len(promised()) + 1)]
+    groups = [(group, list(rows)) for group, rows in groupby(promised(), group_of)]
+    assert [group for group, _ in groups] == [f"P{i}" for i in range(1, len(groups) + 1)]
+    for group, rows in groups:
+        assert rows in ([group], [group + letter for letter in ascii_lowercase[: len(rows)]])
 
 
 def test_every_promise_has_a_test_and_no_test_an_unknown_promise() -> None:
-    assert marked() == set(promised())
+    rows, names = set(promised()), marked()
+    assert rows - names == set()
+    assert names - rows - set(map(group_of, rows)) == set()
 
 
 def test_plain_pytest_proves_every_promise(request) -> None:
@@ -48,7 +62,7 @@ def test_plain_pytest_proves_every_promise(request) -> None:
     if not runs_whole_project(request.config) or option.markexpr != LEFT_OUT or option.keyword:
         pytest.skip("only in plain pytest")
     markers = [marker for item in request.session.items for marker in item.iter_markers("promise")]
-    assert {name for marker in markers for name in marker.args} == set(promised())
+    assert set(promised()) - {name for marker in markers for name in marker.args} == set()
 
 
 def test_every_file_that_design_names_is_there() -> None:
