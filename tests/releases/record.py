@@ -17,6 +17,7 @@ directory of a broker that was killed, its backup, its keys, and what its own co
 `replayed` is for 0.10.0 alone: it does the same with replayed.py.
 `parked` is for 2.1.0 alone: it leaves a gateway with parked messages in both directions.
 `commanded` is for 3.2.0 alone: it runs commanded.py on two new stores.
+`failing` is for 3.3.0 alone: it does the same with failing.py.
 
 Format 3 was recorded from commit 5b06100. Each later format was recorded from its first release in
 ``RELEASES`` of tests/broker_ext/cluster/releases.py.
@@ -154,6 +155,7 @@ if __name__ == "__main__":
             "deployed": partial(record_new_stores, "deployed"),
             "replayed": partial(record_new_stores, "replayed"),
             "commanded": partial(record_new_stores, "commanded"),
+            "failing": partial(record_new_stores, "failing"),
             "commands": record_commands,
             "notices": record_notices,
             "bridged": partial(record_gateway, "bridged", bridged.fill),
