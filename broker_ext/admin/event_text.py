@@ -57,8 +57,9 @@ TEMPLATES: Final = {
     "process_restarted": "The supervisor restarts {process}: {why}.",
     "store_stopped": "The store cannot write: {why}.",
     "store_writes": "The store writes again.",
-    "handler_taken": "Process {name} runs the handler {handler}{origin}.",
-    "handler_left": "Process {name} has left the handler {handler}{origin}.",
+    "handler_taken": "Process {name} runs the handler {handler}{origin}: {why}.",
+    "handler_left": "Process {name} has left the handler {handler}{origin}: {why}.",
+    "filter_ended": "Process {name}{origin} has ended the filter {filter} of handler {handler}.",
 }
 """The sentence for each kind of event, except ``connected`` and ``disconnected``. The placeholders
 are filled from ``Event.about`` and ``_subjects``.

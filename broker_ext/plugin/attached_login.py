@@ -49,11 +49,12 @@ class AttachedLogin(ProgramLogin):
 
     async def _call(self, user: str, password: str, client_id: str) -> bool:
         reply = await self.programs.ask(LoginRequest(user, password, client_id))
+        process = f"process {name}" if (name := self.programs.failing) else "its process"
         if reply is None:
-            raise self._unavailable("has not answered: its process has ended or is frozen")
+            raise self._unavailable(f"has not answered: {process} has ended or is frozen")
         if reply.result in {"accepted", "refused"}:
             return reply.result == "accepted"
-        self._failures.log("fails: the attached program's log says why")
+        self._failures.log(f"fails in {process}: the attached program's log says why")
         if reply.result == "failed":
             raise LoginCheckError(FAILS)
         raise LoginRefusedError(Reason.SERVER_UNAVAILABLE, FAILS)

@@ -4,6 +4,7 @@ import asyncio
 import socket
 from itertools import count
 
+from broker_ext.admin.problems import problems_of
 from broker_ext.attach.attachments import Attachments
 from broker_ext.attach.greeting import RELEASE, LinkPurpose
 from broker_ext.attach.program import AttachedProgram
@@ -49,6 +50,14 @@ class Host:
         for program in self.programs:
             await kill(program)
         await self._stop_handlers()
+
+
+async def after(broker, seconds):
+    """Return the problems of the handler ``app`` when the present condition has lasted a while."""
+    await Host.of(broker).attachments.look()
+    broker.clock.advance(ms=seconds * 1000)
+    await Host.of(broker).attachments.look()
+    return {one["kind"]: one["text"] for one in problems_of(broker.core, b"$inline/app")}
 
 
 async def restart(broker, *survivors):

@@ -1,163 +1,250 @@
-"""The choice of the running process, through deploys, recycled workers, kills and restarts."""
+"""The choice of the running process, through deploys, canaries, outages and restarts."""
 
 import random
 from collections import Counter
 from dataclasses import replace
-from itertools import count, groupby
+from itertools import count
 
+import pytest
+
+from broker_ext.attach import election, kept_filters
 from broker_ext.attach.election import Applicant, Election
+from broker_ext.attach.kept_filters import DEPLOY_S
 
-FILTERS = {"v1": {"s/#"}, "v1 fixed": {"s/#"}, "v2": {"s/#", "m/#"}, "v3": {"m/#"}}
+FILTERS = {
+    "v1": {"s/#"},
+    "v1 fixed": {"s/#"},
+    "v2": {"s/#", "m/+"},
+    "v3": {"m/+"},
+    "narrow": {"s/1"},
+    "wide": {"#"},
+}
 
 
 class Machine:
-    """Carries out the election's decisions, as the broker and the programs do, and checks them."""
+    """Carries out an election's decisions, as the broker does.
 
-    def __init__(self, chance, reached):
-        self.chance, self.reached = chance, reached
-        self.election, self.have_all_returned = Election(), False
-        self.attached, self.away = [], []
-        self.told = set()
-        """The ids of the processes that know that they are retired."""
-        self.filters = None
-        """Those of the handler's session."""
-        self.changes = []
-        """The processes whose election has changed the filters, except right after a restart."""
-        self.is_first_election = True
+    elected: each applicant that has got the handler.
+    failing: the hosts without a database.
+    """
+
+    def __init__(self):
+        self.election, self.now_s, self.elected, self.failing = Election(), 0, [], set()
+        self.have_all_returned = True
         self._pids = count(1)
 
-    def _join(self, process):
-        self.attached.append(process)
-        self.election.join(process, is_retired=process.pid in self.told)
-
-    def load(self, version=None):
-        """A process of any version begins, so this is also a rollback. It attaches later."""
-        pid, version = next(self._pids), version or self.chance.choice(list(FILTERS))
-        self.away.append(Applicant(pid, pid, frozenset(FILTERS[version]), version))
-
-    def attach(self):
-        if self.away:
-            self._join(self.away.pop(self.chance.randrange(len(self.away))))
-
-    def start(self, version=None):
-        self.load(version)
-        self._join(self.away.pop())
-
-    def end(self):
-        """A stop or a kill. The running process keeps the handler until ``finish``."""
-        if not self.attached:
-            return None
-        process = self.attached.pop(self.chance.randrange(len(self.attached)))
-        self.election.withdraw(process)
-        return process
-
-    def freeze(self):
-        if process := self.end():
-            self.away.append(replace(process, is_returning=True))
-
-    def finish(self):
-        if self.election.running not in self.attached:
-            self.election.vacate()
-
-    def all_return(self):
-        while self.away:
-            self.attach()
-            self.advance()
-        self.have_all_returned = True
-
-    def restart_broker(self):
-        self.all_return()  # nothing is stored, so a process that misses a whole run cannot know
-        self.away = [replace(one, is_returning=True) for one in self.attached]
-        self.election, self.attached, self.have_all_returned = Election(), [], False
-        self.election.stored_filters, self.is_first_election = self.filters, True
-
-    def is_outdated(self, process):
-        return any(one.pid > process.pid and one.filters != process.filters for one in self.changes)
+    @property
+    def running(self):
+        return self.election.running
 
     def advance(self):
-        before = self.election.running
-        elected = self.election.elect(have_all_returned=self.have_all_returned)
-        if elected is not None:
-            assert before is None
-            assert elected in self.attached
-            assert elected.pid not in self.told
-            assert self.have_all_returned or not elected.is_returning
-            rivals = [one for one in self.election.standbys if one.filters == elected.filters]
-            assert all(one.pid < elected.pid for one in rivals)
-            if elected.filters != self.filters and not self.is_first_election:
-                assert not self.is_outdated(elected), "old filters are back"
-                self.changes.append(elected)
-            self.filters, self.is_first_election = elected.filters, False
-            self.reached["returning"] += elected.is_returning
-        for process in self.election.retire():
-            assert self.is_outdated(process)
-            self.told.add(process.pid)
-            self.reached["retired"] += 1
-        if self.have_all_returned and self.election.running is None:
-            assert all(map(self.is_outdated, self.attached)), "the handler is idle without need"
+        is_failing = self.running and self.running.host in self.failing
+        yields = self.election.must_yield(self.now_s, is_failing=bool(is_failing))
+        if yields or self.running not in self.election.attached:
+            self.election.vacate()
+        if elected := self.election.elect(self.now_s, have_all_returned=self.have_all_returned):
+            self.elected.append(elected)
+
+    def start(self, version, host=""):
+        pid, filters = next(self._pids), frozenset(FILTERS.get(version, [version]))
+        self.election.join(one := Applicant(pid, pid, filters, version, host=host, run_id=str(pid)))
+        self.advance()
+        return one
 
     def stop(self, process):
-        self.attached.remove(process)
         self.election.withdraw(process)
-        self.finish()
         self.advance()
 
-    def recycle(self):
-        """A server replaces a worker, as with gunicorn's --max-requests."""
-        if self.attached:
-            self.stop(process := self.chance.choice(self.attached))
-            self.start(process.version)
+    def wait(self, seconds):
+        for _ in range(int(seconds)):
+            self.now_s += 1
+            self.advance()
 
-    def keep_only(self, version):
-        """The other versions are reported while they run, and stop in any order."""
-        while others := [one for one in self.attached if one.version != version]:
-            if self.election.running in others:
-                assert self.election.waiting_version is not None
-                self.reached["waiting"] += 1
-            self.stop(self.chance.choice(others))
-        assert (self.election.running.version, self.election.waiting_version) == (version, None)
-
-    def roll_back(self):
-        self.all_return()
-        self.start()
-        self.finish()
+    def restart_broker(self, order=reversed):
+        before, self.election, self.have_all_returned = self.election, Election(), False
+        if self.elected:
+            self.election.remember(before.memory)
+        self.election.filters.begin(before.filters.current)  # those of the stored session
+        for one in order(before.attached):
+            self.election.join(replace(one, is_returning=True))
+            self.advance()
+            assert self.running is None
+        self.have_all_returned = True
         self.advance()
-        self.keep_only(self.attached[-1].version)
 
 
-def test_no_order_of_events_brings_old_filters_back_or_defeats_a_rollback(seed):
+@pytest.fixture
+def machine():
+    return Machine()
+
+
+def test_a_canary_does_not_get_the_handler_when_one_worker_ends(machine):
+    first, second = machine.start("v1"), machine.start("v1")
+    machine.start("narrow")
+    assert machine.election.why == "its version has the most processes"
+    machine.stop(first)
+    machine.wait(100)
+    assert machine.elected == [first, second]
+    assert "a tie changes nothing" in machine.election.why
+
+
+def test_a_rolling_deploy_changes_the_version_once(machine):
+    old = [machine.start("v1") for _ in range(4)]
+    for _ in range(4):
+        machine.start("v2")
+        machine.stop(old.pop(0))
+        machine.wait(5)
+    versions = [one.version for one in machine.elected]
+    assert (versions, machine.election.why) == (sorted(versions), "no other version is attached")
+    assert versions.count("v2") == 1
+
+
+@pytest.mark.parametrize(("absent_s", "runs"), [(DEPLOY_S - 1, "v1"), (DEPLOY_S + 1, "narrow")])
+def test_a_single_process_of_another_version_stands_in_for_half_a_minute(machine, absent_s, runs):
+    production = machine.start("v1")
+    machine.start("narrow")
+    machine.stop(production)
+    machine.wait(absent_s)
+    machine.start("v1")
+    machine.wait(100)
+    assert machine.running.version == runs
+
+
+def test_a_restart_of_the_broker_does_not_promote_a_stand_in(machine):
+    production = machine.start("v1")
+    machine.start("narrow")
+    machine.stop(production)
+    machine.restart_broker()
+    assert machine.start("v1") is machine.running
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(("rival", "runs"), [("v1", "v1"), ("v2", "narrow")])
+def test_only_a_version_that_has_had_the_handler_displaces_a_process(
+    machine, restarts, rival, runs
+):
+    machine.stop(machine.start("v1"))
+    machine.start("narrow")
+    machine.wait(DEPLOY_S + 1)
+    if restarts:
+        machine.restart_broker()
+    for _ in range(2):
+        machine.start(rival)
+    machine.wait(DEPLOY_S - 1)
+    assert machine.running.version == "narrow"
+    assert ("never had" in machine.election.why) == (rival == "v2")
+    machine.wait(2)
+    assert machine.running.version == runs
+
+
+@pytest.mark.parametrize("order", [list, reversed])
+def test_a_restart_of_the_broker_keeps_the_process_in_a_tie(machine, order):
+    first, *_ = [machine.start(version) for version in ("v1", "v1", "v2", "v2")]
+    machine.restart_broker(order)
+    assert machine.running.pid == first.pid
+
+
+def test_no_interruption_gives_the_handler_to_a_larger_test_run(machine):
+    first, second = machine.start("v1", "a"), machine.start("v1", "b")
+    for _ in range(3):
+        machine.start("v2", "ci")
+    machine.election.withdraw(first)  # a proxy ends the connection
+    machine.election.join(replace(first, is_returning=True))
+    machine.advance()
+    machine.restart_broker()
+    machine.failing = {"a"}
+    machine.wait(100)
+    assert [one.pid for one in machine.elected] == [first.pid] * 3 + [second.pid]
+
+
+def test_a_failing_process_passes_the_handler_to_another_host_of_its_version(machine):
+    first, _, healthy = (machine.start("v1", host) for host in "aab")
+    machine.start("v1 fixed", "c")
+    machine.failing = {"a"}
+    machine.wait(DEPLOY_S - 1)
+    assert machine.running is first
+    machine.wait(1000)
+    assert machine.elected == [first, healthy]
+    assert machine.election.why.endswith("the calls of process 1 on a have failed")
+
+
+def test_an_outage_of_all_replicas_causes_few_handovers_and_none_to_other_code(machine):
+    for host in "abc":
+        machine.start("v1", host)
+    machine.start("v1 fixed", "laptop")
+    machine.failing = set("abc")
+    machine.wait(3600)
+    assert "".join(one.host for one in machine.elected) == "abcabcabcab"
+    machine.failing = set()
+    machine.wait(DEPLOY_S + 1)
+    machine.failing = {"b"}
+    machine.wait(DEPLOY_S + 1)
+    assert machine.running.host != "b"
+
+
+def test_the_waiting_version_is_the_strongest_rival(machine):
+    for version in "v1", "v2", "v2", "narrow":
+        machine.start(version)
+    assert machine.election.waiting_version.version == "v2"
+
+
+@pytest.mark.promise("P27")
+def test_a_wider_filter_of_a_standby_keeps_a_filter_but_begins_none(machine):
+    machine.stop(machine.start("v3"))
+    old = machine.start("v1")
+    machine.wait(DEPLOY_S + 1)
+    machine.stop(old)
+    machine.start("narrow")
+    machine.wait(DEPLOY_S + 1)
+    assert machine.election.kept == set()
+    machine.stop(machine.start("v1"))
+    wide = machine.start("wide")
+    machine.wait(100)
+    assert machine.election.kept == {"s/#"}
+    machine.stop(wide)
+    machine.wait(DEPLOY_S)
+    assert machine.election.kept == set()
+
+
+def test_what_a_handler_remembers_is_limited(machine, monkeypatch):
+    monkeypatch.setattr(election, "VERSIONS_MAX", 3)
+    monkeypatch.setattr(kept_filters, "ENDED_MAX", 2)
+    for name in "abcdefg":
+        process = machine.start(name)
+        machine.wait(DEPLOY_S + 1)
+        machine.stop(process)
+    memory = machine.election.memory
+    assert (memory.versions, memory.filters) == (list("efg"), list("defg"))
+
+
+@pytest.mark.promise("P27")
+def test_no_order_of_events_ends_a_named_filter_or_defeats_a_rollback(seed):
     chance, reached = random.Random(seed), Counter()  # noqa: S311
-    moves = (
-        "load attach start start end recycle freeze finish finish all_return restart_broker "
-        "roll_back"
-    )
-    for _ in range(400):
-        machine = Machine(chance, reached)
-        for move in chance.choices(moves.split(), k=40):
-            getattr(machine, move)()
-            machine.advance()
-    assert min(reached[state] for state in ("returning", "retired", "waiting")) > 100
-
-
-def test_either_server_can_remain_after_an_overlap_with_recycled_workers(seed):
-    chance, reached = random.Random(seed), Counter()  # noqa: S311
-    for _ in range(500):
-        machine, workers = Machine(chance, reached), chance.randint(1, 3)
-        versions = chance.sample(list(FILTERS), 2)
-        for version in versions:
-            for _ in range(workers):
-                machine.start(version)
-                machine.advance()
-        filters = [machine.filters]
-        for _ in range(chance.randrange(20)):
-            if chance.random() < 0.15:
+    for _ in range(60):
+        machine, named_s, run_s = Machine(), {}, 0
+        for move in chance.choices(["start", "start", "stop", "stop", "wait", "restart"], k=30):
+            attached = machine.election.attached
+            if move == "start":
+                machine.start(chance.choice(list(FILTERS)), chance.choice("ab"))
+            elif move == "stop" and attached:
+                machine.stop(chance.choice(attached))
+            elif move == "restart":
                 machine.restart_broker()
-                machine.all_return()
-            else:
-                machine.recycle()
-            machine.advance()
-            filters.append(machine.filters)
-        if workers > 1:
-            assert len(list(groupby(filters))) <= 2, "the filters have changed back"
-        machine.keep_only(chance.choice(versions))
-    assert min(reached[state] for state in ("returning", "retired", "waiting")) > 50
+            elif move == "wait":
+                machine.failing = set(chance.sample("ab", chance.randrange(3)))
+                machine.wait(seconds := chance.choice([1, 10, 29, 31]))
+                run_s += seconds if attached else 0
+            attached = machine.election.attached
+            assert (machine.running in attached) == bool(attached), "the handler is idle"
+            had = {name for one in machine.elected for name in one.filters}
+            named_s |= {name: run_s for one in attached for name in one.filters & had}
+            needed = {name for name, at_s in named_s.items() if run_s - at_s < DEPLOY_S}
+            assert needed <= machine.election.filters.current <= had
+            reached["kept"] += bool(machine.election.kept)
+            reached["ended"] += machine.election.filters.current != had
+        version = machine.start(chance.choice(list(FILTERS))).version
+        for one in [one for one in machine.election.attached if one.version != version]:
+            machine.stop(one)
+        machine.wait(DEPLOY_S + 1)
+        assert (machine.running.version, machine.election.kept) == (version, set())
+    assert min(reached.values()) > 50

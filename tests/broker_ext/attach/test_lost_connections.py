@@ -137,7 +137,7 @@ async def test_each_host_that_had_the_handler_is_shown_with_its_oldest_message(
         (*WEB, arrived_ms, arrived_ms, 0),
     ]
     _, left, *_ = broker.core.events.after(kind="handler_left")
-    assert sentence(left).endswith("on laptop has left the handler app from 192.0.2.9.")
+    assert "on laptop has left the handler app from 192.0.2.9: the program has" in sentence(left)
     assert left.about["oldest_ms"] == arrived_ms
     assert "on laptop runs the handler 'app' from 192.0.2.9" in caplog.text
     assert caplog.text.count("and its oldest message arrived at") == 1
