@@ -12,7 +12,7 @@ from typing import Any
 import typer
 
 from broker_ext.admin.catalog import OPERATIONS
-from broker_ext.cli.maintenance import as_one_line, show_step
+from broker_ext.cli.maintenance import as_one_line, show_step, warn_if_outdated
 from broker_ext.cli.offline_store import OfflineStore
 from broker_ext.cli.options import StoreOptions
 from broker_ext.cli.stopped_shards import StoppedShards, stores_of_shards
@@ -45,6 +45,7 @@ class StoppedStore:
         self._held.close()
 
     def _open(self, *, writes: bool) -> OfflineStore | StoppedShards:
+        warn_if_outdated(self._store.data)
         shards = stores_of_shards(self._store)
         stores = shards or [self._store]
         if not writes:

@@ -122,7 +122,7 @@ async def test_nginx_runs_as_the_manual_prints_it(browser):
     ("changes", "headline", "action_error"),
     [
         pytest.param(
-            {"$http_host": "broker.example", "behind_proxy: true": ""},
+            {"$http_host": "broker.example", "behind_proxy: true": "", "X-Forwarded-For": "X-A"},
             "Access is refused: without the token or behind_proxy, Host must be",
             "cross-origin requests are not allowed",
             id="the broker refuses",

@@ -4,6 +4,7 @@ import traceback
 
 import pytest
 from amqtt.errors import BrokerError
+from websockets import ConnectionClosed
 
 from broker_ext import BrokerUnavailable, DurableBroker
 from broker_ext.admin.attach_tokens import read_attach_tokens
@@ -52,8 +53,24 @@ def test_a_missing_file_is_created_at_the_start_but_not_by_a_reload(site):
     with site.serving():
         (token,) = read_attach_tokens(site.tokens)
         site.tokens.unlink()
-        assert "keeps its old attach tokens" in reload(site)
         assert site.status(token) == 101
+        assert "no program can attach" in reload(site)
+        assert (site.status(token), site.tokens.exists()) == (401, False)
+
+
+@pytest.mark.parametrize("text", ["", f"# {TOKEN}\n"])
+def test_a_file_without_a_token_admits_nobody_until_a_reload_adds_one(site, text):
+    with site.serving(), site.websocket() as program:
+        site.tokens.write_text(text)
+        assert "no program can attach" in reload(site)
+        with pytest.raises(ConnectionClosed):
+            list(program)
+        assert [site.status(one) for one in (TOKEN, "")] == [401, 401]
+    with site.serving():
+        assert [site.status(one) for one in (TOKEN, "")] == [401, 401]
+        assert site.status(ADMIN_TOKEN, "/health/ready", {}) == 200
+        site.tokens.write_text(NEW_TOKEN)
+        assert (reload(site), site.status(NEW_TOKEN)) == ("", 101)
 
 
 def test_a_rotation_has_no_gap_and_ends_the_connections_of_the_old_token(site, monkeypatch, caplog):
@@ -74,7 +91,7 @@ def test_a_rotation_has_no_gap_and_ends_the_connections_of_the_old_token(site, m
         assert [site.status(one) for one in (TOKEN, f"#{TOKEN}", NEW_TOKEN)] == [401, 401, 101]
 
 
-@pytest.mark.parametrize("text", ["", f"{NEW_TOKEN}\nshort", f"{NEW_TOKEN}\n{ADMIN_TOKEN}"])
+@pytest.mark.parametrize("text", ["short", f"{NEW_TOKEN}\nshort", f"{NEW_TOKEN}\n{ADMIN_TOKEN}"])
 def test_a_bad_file_keeps_the_old_tokens(site, text):
     with site.serving():
         site.tokens.write_text(text)

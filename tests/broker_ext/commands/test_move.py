@@ -49,6 +49,7 @@ def test_only_the_moved_store_sends_its_commands(tmp_path, store):
     new = move(old, tmp_path / "new")
     assert "moved already" in run(tmp_path / "b", "restore", tmp_path / "for-new", "--move").output
     must_run(tmp_path / "plain", "restore", tmp_path / "for-new")
+    must_run(old, "new-generation")
     assert status_in(old, store=store) == status_in(tmp_path / "plain", store=store) == GIVEN_UP
     with BackgroundBroker(data=new, store=store) as running, Device(running.port, "door") as door:
         door.subscribe("cmd/door")
@@ -62,6 +63,7 @@ def test_an_encrypted_store_moves(tmp_path, has_keys):
     options = {"seal_key_file": str(keys), "seal_topics": True}
     old = stopped_store(tmp_path / "old", **options)
     new = move(old, tmp_path / "new", *(["--key-file", keys] if has_keys else []))
+    must_run(old, "new-generation")
     assert (status_in(new, **options), status_in(old, **options)) == (KEPT, GIVEN_UP)
 
 

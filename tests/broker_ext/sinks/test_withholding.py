@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 
+from broker_ext.admin import outbox as admin_outbox
 from broker_ext.admin.outbox import (
     outbox_dead_letters,
     outbox_drop,
@@ -93,6 +94,37 @@ async def test_each_printed_cure_touches_only_the_withheld_messages(cure, tmp_pa
         assert bodies(new) == [b"bad", b"sunny", *sent]
         assert (f"present account at http://127.0.0.1:{new.port}" in output) == bool(sent)
         assert [one.message.payload for one in await steps.dead_letters(broker)] == [b"bad"]
+
+
+@pytest.mark.thorough
+@pytest.mark.unix_socket
+@pytest.mark.parametrize("page", [1, 200])
+@pytest.mark.parametrize("words", ["drop --all alerts", "purge --dead 0s", "purge --dead 1h"])
+async def test_clearing_a_queue_skips_the_withheld_messages(words, page, tmp_path, monkeypatch):
+    monkeypatch.setattr(admin_outbox, "PURGE_MAX", page)
+    async with answering() as old, answering() as new:
+        old.answers.append(Answer(422))
+        old.default, new.default = Answer(401), Answer(422)
+        async with running(sinks=hook(old, workers=1)) as broker:
+            await steps.publish(broker, b"failed before")
+            await settled(broker, 1)
+            await steps.publish(broker, b"1", b"2")
+            await old.count(2)
+            await broker.restart(sinks=hook(new, **WEATHER))
+            await settled(broker, 3)
+            await steps.publish(broker, b"failed after", topic=b"weather/1")
+            await settled(broker, 4)
+            if is_old_only := "1h" in words:
+                await steps.advance(broker, ms=7_200_000)
+                await steps.publish(broker, b"recent", topic=b"weather/1")
+                await settled(broker, 5)
+            async with controlled(broker, tmp_path):
+                done = await command(tmp_path, "outbox", *words.split())
+                assert (done.exit_code, "Keeping 2 withheld" in done.stderr) == (0, True)
+                left = [one.message.payload for one in await steps.dead_letters(broker)]
+                assert left == [b"1", b"2", *([b"recent"] if is_old_only else [])]
+                await follow(tmp_path, done.stderr, "drop")
+            assert (await steps.backlog(broker)).dead == is_old_only
 
 
 @pytest.mark.thorough
