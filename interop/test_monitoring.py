@@ -97,6 +97,7 @@ CHECKS = {
     "retained": ("HealthCheckWarns", "90% of max_retained_messages"),
     "delayed": ("HealthCheckWarns", "new delays are refused"),
     "expired": ("DelayedMessagesExpired", "delayed expired|never published|have expired before"),
+    "blocked": ("CommandsBlocked", "commands.blocked|denied,? or refused"),
     "restored": ("CommandsGivenUp", "commands restored|given up|never sent"),
     "commands": ("HealthCheckWarns", "new ids are refused"),
     "silence": ("HealthCheckWarns", "a source is not watched"),

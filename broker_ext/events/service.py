@@ -56,9 +56,7 @@ class EventService:
         has_shards = settings.shards is not None
         receipts = Receipts(self.publisher, settings.receipts, groups.takes, has_shards=has_shards)
         self.presence = self._presence if settings.events else None
-        self.outcomes = DeliveryOutcomes(
-            router.metrics, losses, receipts if settings.receipts else None
-        )
+        self.outcomes = DeliveryOutcomes(router, losses, receipts if settings.receipts else None)
         self.reports = Reports(receipts, self.outcomes, has_events=settings.events)
         if settings.receipts:
             router.has_receipts, router.on_routed = receipts.wants, receipts.routed

@@ -156,8 +156,9 @@ def _pass_the_earlier_ones(publish_due, waiting, topic, now_ms, last=None):
     if last is None:
         publish_due(waiting, topic, now_ms)
     else:
+        is_command = last in waiting.commands.get(topic, ())
         waiting.discard(topic, last)
-        waiting.publishers[type(last)](last)
+        (waiting._publish_command if is_command else waiting.publish_delayed)(last)
 
 
 def _renew_the_deadline(add, commands, command_id, due_ms, expires_ms, **named):
@@ -310,7 +311,7 @@ MUTATIONS = {
         "commands",
     ),
     "reply-of-another-client-counts": Mutation(
-        "broker_ext.commands.devices.CommandDevices._replied",
+        "broker_ext.commands.devices.CommandDevices.replied",
         _take_any_reply,
         "false-status",
         "commands",
@@ -322,7 +323,7 @@ MUTATIONS = {
         "commands",
     ),
     "command-misses-a-wake-up": Mutation(
-        "broker_ext.commands.devices.CommandDevices._access_changed",
+        "broker_ext.commands.devices.CommandDevices.access_changed",
         lambda *_: None,
         "missed-wake-up",
         "commands",

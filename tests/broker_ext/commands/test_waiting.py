@@ -14,10 +14,9 @@ from broker_ext import StoreFull
 from broker_ext.commands import service
 from broker_ext.config.settings import FilterRule
 from broker_ext.inline.publish_checks import encode_command, encode_output
-from broker_ext.wire import Properties, Property, Puback, Publish, Suback
+from broker_ext.wire import Properties, Property, Puback, Publish, Suback, packet_ends
 from storage.system.timeline import utc
 from tests.broker_ext.commands.steps import after, cancel, found, outcome, publish, send, status
-from tests.support.mqtt import Hooks
 from tests.support.retention import run_retention
 from tests.support.waiting import until
 
@@ -25,43 +24,27 @@ NARROW = {"version": 5, "properties": Properties(((Property.RECEIVE_MAXIMUM, 1),
 LATEST = (FilterRule(b"cmd/#", keep_latest=True),)
 
 
-async def before_suback(client, *filters):
-    """Subscribe, and return the payloads that a device has when it sleeps at its SUBACK."""
-    client.send_subscribe(*filters)
-    payloads = []
-    while type(packet := await client.any()) is not Suback:
-        assert type(packet) is Publish
-        payloads.append(bytes(packet.payload))
-    return payloads
-
-
-@pytest.fixture
-def answers(broker, monkeypatch):
-    """What a topic plugin answers for each topic. It allows the other topics."""
-    answers = {}
-
-    async def may_receive(_, topic):
-        await asyncio.sleep(0.005)
-        if isinstance(answer := answers.get(topic, True), Exception):
-            raise answer
-        return answer
-
-    monkeypatch.setattr(Hooks, "may_receive", may_receive)
-    broker.slow = broker.core.router.checks_acl = True
-    return answers
+async def with_suback(broker, door, *filters):
+    """Subscribe, and return the payloads that follow the SUBACK in the same write."""
+    writes = []
+    broker.session(b"door").peer.channel.on_sent = writes.append
+    door.send_subscribe(*filters)
+    await door.next(Suback)
+    following = len(list(packet_ends(writes[0]))) - 1
+    return [bytes((await door.next(Publish)).payload) for _ in range(following)]
 
 
 # ---------------------------------------------------------------------------------- wake-ups
 
 
-@pytest.mark.promise("P25")
+@pytest.mark.promise("P25e")
 @pytest.mark.parametrize("clean", [False, True])
 @pytest.mark.parametrize("qos", [0, 1])
-async def test_a_command_that_answers_a_birth_precedes_the_suback(broker, clean, qos):
+async def test_a_command_that_answers_a_birth_follows_the_suback_in_one_write(broker, clean, qos):
     door = await broker.connect(b"door", clean=clean)
     await send(broker)
     assert await status(broker) == "pending (no_subscriber)"
-    assert await before_suback(door, (b"cmd/door", qos)) == [b"a"]
+    assert await with_suback(broker, door, (b"cmd/door", qos)) == [b"a"]
 
 
 @pytest.mark.parametrize("qos", [0, 1])
@@ -69,10 +52,59 @@ async def test_a_clean_session_gets_the_retained_message_and_then_the_command(br
     await publish(broker, "off", retain=True)
     await send(broker, "on")
     door = await broker.connect(b"door", clean=True)
-    assert await before_suback(door, (b"cmd/door", qos)) == [b"off", b"on"]
+    assert await with_suback(broker, door, (b"cmd/door", qos)) == [b"off", b"on"]
     await door.quiet()
 
 
+@pytest.mark.parametrize("clean", [False, True])
+async def test_each_subscribe_of_a_row_is_followed_by_its_own_commands(broker, clean):
+    """So a device that subscribes topic by topic can change the order of its commands."""
+    for topic in "abc":
+        await send(broker, topic, topic=topic)
+    door = await broker.connect(b"door", clean=clean)
+    for topic in b"c", b"a", b"b":
+        door.send_subscribe(topic)
+    packets = [await door.any() for _ in range(6)]
+    assert [type(one) for one in packets[::2]] == [Suback] * 3
+    assert [one.payload for one in packets[1::2]] == [b"c", b"a", b"b"]
+
+
+@pytest.mark.promise("P25h")
+@pytest.mark.parametrize("clean", [False, True])
+async def test_one_subscribe_gets_the_commands_of_all_its_topics_in_their_order(broker, clean):
+    for name in "b1", "mistyped", "a1", "b2":
+        await send(broker, name, topic=name[0])
+    door = await broker.connect(b"door", clean=clean)
+    assert await with_suback(broker, door, b"a", b"b") == [b"b1", b"a1", b"b2"]
+
+
+async def test_a_large_command_follows_the_suback(broker):
+    await send(broker, payload=bytes(600_000))
+    door = await broker.connect(b"door", clean=True)
+    door.send_subscribe(b"cmd/door")
+    await door.next(Suback)
+    assert await door.payloads(1) == [bytes(600_000)]
+
+
+async def test_a_stalled_store_holds_a_suback_only_for_a_while(broker, monkeypatch):
+    monkeypatch.setattr("broker_ext.sessions.first_messages.WAIT_MAX_S", 0.01)
+    await send(broker)
+    door = await broker.connect(b"door", clean=True)
+    gate = broker.store.hang_submit()
+    assert await with_suback(broker, door, b"cmd/door") == []
+    gate.release()
+    assert await door.payloads(1) == [b"a"]
+
+
+async def test_a_resumed_session_has_its_commands_when_it_sleeps_at_its_suback(broker):
+    await broker.offline_session(b"door", b"cmd/door")
+    await send(broker)
+    door = await broker.connect(b"door")
+    door.send_subscribe(b"cmd/door")
+    assert [type(await door.any()) for _ in range(2)] == [Publish, Suback]
+
+
+@pytest.mark.promise("P25b", "P25c")
 @pytest.mark.parametrize("clean", [False, True])
 @pytest.mark.parametrize("qos", [1, 2])
 async def test_each_acknowledgement_lets_the_next_command_go(broker, clean, qos):
@@ -130,6 +162,7 @@ async def test_a_topic_that_a_plugin_denies_waits_and_blocks_no_other(broker, an
     assert await status(broker, "never") == "dropped (forbidden)"
 
 
+@pytest.mark.promise("P25b", "P25c")
 async def test_a_reload_lets_a_denied_command_go(broker, answers):
     answers[b"cmd/door"] = False
     door = await broker.subscriber(b"door", b"cmd/door")
@@ -154,11 +187,10 @@ async def test_a_plugin_that_fails_neither_allows_nor_denies_a_command(broker, a
 
 @pytest.mark.usefixtures("answers")
 @pytest.mark.parametrize("clean", [False, True])
-async def test_a_plugin_does_not_let_the_suback_overtake_a_command(broker, clean):
-    if not clean:
-        await broker.offline_session(b"door", b"cmd/door")
+async def test_a_suback_waits_for_the_plugin_that_allows_its_command(broker, clean):
     await send(broker)
-    assert await before_suback(await broker.connect(b"door", clean=clean), b"cmd/door") == [b"a"]
+    door = await broker.connect(b"door", clean=clean)
+    assert await with_suback(broker, door, b"cmd/door") == [b"a"]
 
 
 @pytest.mark.usefixtures("answers")
@@ -171,7 +203,7 @@ async def test_a_message_does_not_overtake_a_command_that_waits_for_a_plugin(bro
 # --------------------------------------------------------------- a backlog loses the command
 
 
-@pytest.mark.promise("P25")
+@pytest.mark.promise("P25g")
 async def test_a_newer_message_under_keep_latest_drops_the_waiting_command(broker):
     await broker.restart(filters=LATEST)
     await broker.offline_session(b"door", b"cmd/#")
@@ -181,6 +213,15 @@ async def test_a_newer_message_under_keep_latest_drops_the_waiting_command(broke
     assert await status(broker, "a") == "dropped (superseded)"
     assert await status(broker, "scheduled") == "pending (scheduled)"
     assert await broker.history() == [b"newer"]
+
+
+@pytest.mark.promise("P25g")
+async def test_a_newer_message_drops_the_command_of_a_device_without_a_backlog(broker):
+    logger = await broker.subscriber(b"logger", b"cmd/#")
+    await send(broker)
+    await publish(broker, "newer")
+    assert await logger.payloads(1) == [b"newer"]
+    assert await status(broker) == "dropped (no_subscriber)"
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -211,6 +252,7 @@ async def test_a_command_in_flight_is_not_superseded(broker, is_online):
     assert await status(broker) == "pending (sent)"
 
 
+@pytest.mark.promise("P25i")
 @pytest.mark.parametrize(
     ("limit", "policy", "reason"),
     [
@@ -241,7 +283,7 @@ async def test_a_command_in_the_backlog_of_a_forgotten_session_ends(broker):
 # ------------------------------------------------------------------------ deadlines and limits
 
 
-@pytest.mark.promise("P25")
+@pytest.mark.promise("P25d")
 async def test_a_repeat_after_the_deadline_of_its_order_sends_nothing(broker):
     await broker.restart(keep_commands_for_s=86_400)
     door = await broker.subscriber(b"door", b"cmd/door")

@@ -15,8 +15,8 @@ async def dead_letters(broker):
     return len(await broker.core.store.outbox.dead_letters(CLIENT_ID))
 
 
+@pytest.mark.promise("P25q")
 @pytest.mark.main_path
-@pytest.mark.promise("P25")
 async def test_only_a_call_that_succeeds_sends_and_recalls(broker):
     def order(message):
         message.send("door", "open", id=message.payload.decode(), expiry="1h")

@@ -34,6 +34,26 @@ class Addressee:
             and one.at > begin
         ]
 
+    def is_forgotten(self, begin, end):
+        """Whether a `forget` has certainly acted within a period."""
+        requests = self.forgets(begin, end)
+        return any(one.status == 200 and begin < one.since and one.at < end for one in requests)
+
+    def precedes_its_suback(self, arrival):
+        """Whether a command that has waited for a new session's SUBSCRIBE comes before the SUBACK.
+
+        A newer message may publish the command while the subscription is being saved.
+        """
+        life, link = self._life, arrival.link
+        subscriptions = self._evidence.subscriptions_of(self._name, link.opened, arrival.at)
+        own = [one for one in subscriptions if one.link is link and matches(one.name, self._topic)]
+        if link.is_present or not own or self.has_newer_message(arrival.at):
+            return False
+        waits_since = max(life.stored, life.due[1])
+        has_waited = all(waits_since < one.asked for one in own)
+        self._evidence.reached["send: follows a SUBACK"] += has_waited
+        return has_waited and all(arrival.at < one.granted for one in own)
+
     def may_be_denied(self, begin, end):
         return any(self._time.denials(self._name, self._topic, begin, end))
 

@@ -42,7 +42,7 @@ FOLLOWING = {
 """A stage -> the stages that a later call may report."""
 STATES = (
     *(f"send: {stage}" for stage in FOLLOWING),
-    *(f"send: dropped, {why}" for why in ("cancelled", "expired", *OBSTACLES)),
+    *(f"send: dropped, {why}" for why in ("cancelled", "expired", "session_deleted", *OBSTACLES)),
     *(f"send: queued, {why}" for why in OBSTACLES),
     *(f"send: waits for {what}" for what in ("a SUBSCRIBE", "the ACL", "room")),
     *(f"send: {what}" for what in ("repeated after its deadline", "kept through a move")),
@@ -51,6 +51,7 @@ STATES = (
     *(f"send: reply with MQTT {version}" for version in (4, 5)),
     *(f"send: {what}" for what in ("conflict", "full", "too late", "reply of another client")),
     "send: delivered after unknown",
+    "send: follows a SUBACK",
     "send: a plain message follows a waiting one",
 )
 
@@ -253,6 +254,9 @@ class _Rules:
             is_in_time = life.stored < cancel.begin and cancel.end < life.due[0]
             if cancel.is_certain and is_in_time and life.arrivals:
                 yield "false-cancel", "is published after its cancel", life.arrivals[0].at
+        for arrival in life.arrivals_at(life.command.device)[:1]:
+            if self._device.precedes_its_suback(arrival):
+                yield "before-suback", f"reaches {arrival.link} before its SUBACK", arrival.at
         owed = self._owed_by()
         if not any(one.at < owed for one in life.arrivals_at(life.command.device)) and owed < inf:
             yield "lost-command", "does not reach its device", owed
@@ -295,7 +299,7 @@ class _Rules:
         taken = device.could_take_by()
         has_ended = (
             device.has_newer_message(taken)
-            or device.forgets(life.begin, taken)
+            or device.forgets(life.due[0], taken)
             or self._may_be_recalled(taken)
         )
         for call, status in reports if taken < inf else ():
@@ -391,6 +395,11 @@ class _Rules:
             "it has not expired": status.reason == "expired" and call.end < life.expired[0],
             "nobody has cancelled it": status.reason == "cancelled"
             and not any(one.begin < call.end for one in life.cancels),
+            "no `forget` has found it due": status.reason == "session_deleted"
+            and not self._device.forgets(life.due[0], call.end),
+            "a `forget` has found it waiting": is_held
+            and not is_restored
+            and self._device.is_forgotten(max(life.stored, life.due[1]), call.begin),
             "nothing supersedes it": status.reason == "superseded"
             and not self._keeps_latest(call.end),
             "nothing was restored": status.reason == "restored" and not is_restored,
@@ -409,7 +418,7 @@ class _Rules:
         if status.reason not in OBSTACLES or status.state == "unknown":
             return ""
         begin = call.begin if is_pending else min(life.due[0], life.expired[0])
-        is_ended = device.has_newer_message(call.end) or device.forgets(life.begin, call.end)
+        is_ended = device.has_newer_message(call.end)
         if not (is_pending or is_ended or life.expired[0] < call.end):
             return "it could still wait"
         if status.reason == "forbidden":

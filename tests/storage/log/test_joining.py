@@ -15,6 +15,7 @@ import pytest
 
 from storage import open_store
 from storage.api.errors import ReplicaMismatch, StoreUnusable
+from storage.api.generations import is_later_generation, is_same_lineage
 from storage.maintenance.backup import back_up, restore
 from storage.maintenance.inspect import inspect
 from tests.storage.harness import NOW_MS, message
@@ -93,6 +94,27 @@ async def test_a_check_compares_replicas(tmp_path: Path) -> None:
     assert [(replica.applied, replica.content, replica.mints) for replica in found] == [
         (4, found[0].content, "")
     ] * 2
+
+
+@pytest.mark.main_path
+@pytest.mark.promise("P25o")
+@pytest.mark.parametrize("source", ["original", "copy", "restore"])
+async def test_only_the_original_store_keeps_its_lineage_as_a_first_node(tmp_path, source):
+    """The broker sends a store's waiting commands only within their lineage."""
+    one = Host("one", tmp_path, SharedLog())
+    store = open_store("sqlite", one.path if source == "original" else tmp_path / "alone")
+    before = (await store.open(now_ms=NOW_MS)).log.generation
+    await store.close()
+    if source == "copy":
+        copytree(store.directory, one.path)
+    elif source == "restore":
+        back_up(store.directory, tmp_path / "backup", now_ms=NOW_MS)
+        restore(tmp_path / "backup", one.path, keep_in=tmp_path / "kept")
+    one.start()
+    after = (await one.take_over()).log.generation
+    await one.stop()
+    assert is_later_generation(after)
+    assert is_same_lineage(before, after) == (source == "original")
 
 
 async def test_a_restored_replica_can_start_a_new_log(tmp_path: Path) -> None:
