@@ -160,6 +160,7 @@ FAULTS = [
     Fault("ProcessWasReplaced", {"process_restarts_total": counter(1)}, 0, reported=TEN_MINUTES),
     Fault("ProcessKeepsCrashing", problem("crashes", RECENT_MS), 0, reported=(0, 20)),
     Fault("DelayedMessagesExpired", problem("delayed_expired", GAP_MS), 0, reported=(0, END)),
+    Fault("CommandsBlocked", problem("commands_blocked", RECENT_MS), 5, reported=(5, 15)),
     Fault("CommandsGivenUp", problem("commands_restored", GAP_MS), 0, reported=(0, END)),
     # The messages of these faults still need a replay.
     Fault("HandlerMissesMessages", problem("handler_gap", GAP_MS), 5, reported=(5, END)),

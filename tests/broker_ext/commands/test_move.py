@@ -41,8 +41,8 @@ def move(old, new, *options):
     return new
 
 
+@pytest.mark.promise("P25n")
 @pytest.mark.main_path
-@pytest.mark.promise("P25")
 @pytest.mark.parametrize("store", ["sqlite", "lmdb"])
 def test_only_the_moved_store_sends_its_commands(tmp_path, store):
     old = stopped_store(tmp_path / "old", store=store)
