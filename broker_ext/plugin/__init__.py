@@ -9,6 +9,7 @@ is replaced. An incompatible amqtt therefore stops the start with a clear error.
 
     plugin          the class that users configure: its API, and amqtt's hooks
     service         starts, reloads and stops the parts behind the plugin
+    credentials     keeps the credentials that the broker sends through a node's own restart
     pending_edits   keeps a reload from sending new credentials to a former address
     setup           reads and checks the files that the configuration names
     requires        the internals of amqtt that the plugin needs

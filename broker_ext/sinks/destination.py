@@ -6,6 +6,7 @@ from typing import Protocol
 from broker_ext.connections.connection_set import ConnectionSet
 from broker_ext.sinks.outgoing import Outgoing
 from broker_ext.sinks.send_result import SendResult
+from storage.system.clock import Clock
 
 
 class Destination(Protocol):
@@ -41,6 +42,10 @@ class Destination(Protocol):
 
         Raises ValueError, which names the unusable file, and then changes nothing.
         """
+        ...
+
+    def renewed(self, clock: Clock) -> Destination:
+        """Return a sender that is not open yet, and has this sender's credentials."""
         ...
 
     async def send(self, outgoing: Outgoing) -> SendResult:

@@ -5,7 +5,7 @@ import ssl
 from base64 import b32decode, b64encode
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlparse
@@ -31,6 +31,7 @@ class Login:
     key_file: the key of the client certificate.
     handshake_first: the servers expect the TLS handshake before they send INFO.
     make_tls: creates a context that trusts its argument ``ca_file``, or the system's CAs for "".
+    loaded: the ``options`` in use. The connections fill this if it is empty, and at each reload.
     """
 
     credentials: Path | None = None
@@ -39,6 +40,7 @@ class Login:
     key_file: Path | None = None
     handshake_first: bool = False
     make_tls: Callable[..., ssl.SSLContext] = _default_tls
+    loaded: dict[str, Any] = field(default_factory=dict, repr=False, compare=False)
 
     def options(self, server: str) -> dict[str, Any]:
         """Read the files, and return the options for nats-py. Raises StoreUnusable.
