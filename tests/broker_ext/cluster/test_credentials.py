@@ -13,7 +13,7 @@ from tests.support.certificates import make_certificate
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.campaign, pytest.mark.unix_socket, pytest.mark.promise("P24")]
+pytestmark = [pytest.mark.campaign, pytest.mark.unix_socket, pytest.mark.promise("P24g")]
 
 
 async def test_a_node_keeps_its_credentials_through_its_own_restart(tmp_path):

@@ -20,6 +20,7 @@ from storage.log import jetstream
 from storage.log.jetstream import JetStream, connect
 from tests.storage.harness import message
 from tests.storage.log.shared import Host, SharedLog, equal
+from tests.support.cases import nightly_except
 from tests.support.ports import free_port
 from tests.support.processes import IN_MOUNT_NAMESPACE
 from tests.support.waiting import until
@@ -82,8 +83,9 @@ async def hosts(
     await found.stop()
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
+@pytest.mark.parametrize(
+    "is_leader", nightly_except([True], [False, True]), ids=["follower", "leader"]
+)
 async def test_a_flipped_bit_on_one_nats_server_loses_no_record(
     is_leader: bool, hosts: Hosts, servers: NatsServers
 ) -> None:

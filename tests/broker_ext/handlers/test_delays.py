@@ -20,7 +20,7 @@ async def rearm(message):
     int(message.payload)
 
 
-@pytest.mark.promise("P22")
+@pytest.mark.promise("P22g")
 async def test_only_a_successful_call_delays_and_cancels(broker):
     await broker.core.publisher.publish(encode_output("siren", "on", delay=60, key="alarm"))
     await add(broker, rearm, reject_on=ValueError)
@@ -32,7 +32,7 @@ async def test_only_a_successful_call_delays_and_cancels(broker):
     assert pending(broker) == {"lamp": b"2"}
 
 
-@pytest.mark.promise("P22")
+@pytest.mark.promise("P22g")
 async def test_a_crash_neither_loses_nor_repeats_a_delay(durable_broker, monkeypatch):
     monkeypatch.setattr(runner, "STOP_S", 0.001)
     broker, calls = durable_broker, []

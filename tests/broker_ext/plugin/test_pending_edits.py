@@ -113,6 +113,7 @@ def started(tmp_path, monkeypatch):
 @pytest.mark.main_path
 @pytest.mark.parametrize("part", PARTS)
 @pytest.mark.parametrize(("old", "new"), [("old", "new"), ("secret", "other"), ("plugins:", "[")])
+@pytest.mark.promise("P24e")
 def test_a_new_secret_is_refused_until_the_file_has_its_address_again(part, old, new, started):
     edits, file = started(part)
     text = file.read_text()
@@ -172,6 +173,7 @@ def test_a_secret_whose_reload_has_failed_is_still_new(started):
 
 @pytest.mark.main_path
 @pytest.mark.parametrize("part", PARTS)
+@pytest.mark.promise("P24f")
 def test_a_file_that_has_gone_proves_no_rotation(part, started):
     edits, file = started(part)
     file.unlink()
@@ -263,6 +265,7 @@ async def test_reload_keeps_the_secrets_of_edited_addresses_and_names_the_others
 
 
 @pytest.mark.main_path
+@pytest.mark.promise("P24g")
 async def test_a_second_start_with_the_same_options_reads_only_what_a_reload_would(tmp_path):
     """An embedded cluster node restarts itself in this way."""
     file, secret, _ = with_each_part(tmp_path)

@@ -13,6 +13,7 @@ import pytest
 from tests.broker_ext.shards.in_process import sharded
 from tests.broker_ext.shards.short_timers import _quick_timers, disk  # noqa: F401
 from tests.broker_ext.shards.steps import received
+from tests.support.cases import nightly_except
 from tests.support.mqtt import will
 from tests.support.waiting import until
 
@@ -24,8 +25,7 @@ TURNS = 12
 FILTERS = {b"device": b"cmd/device/+", b"group": b"$share/g/cmd/group/+"}
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", nightly_except([0], range(2)))
 async def test_every_command_has_one_delivery_or_none_and_one_receipt(tmp_path, disk, seed):
     chance = random.Random(seed)  # noqa: S311
     async with sharded(tmp_path, 3, receipts=("cmd/#",)) as shards:

@@ -48,7 +48,7 @@ async def broker(broker):
     return broker
 
 
-@pytest.mark.promise("P22")
+@pytest.mark.promise("P22a", "P22b")
 async def test_random_steps_and_crashes_publish_what_a_model_says(durable_broker, seed):
     broker, rng = durable_broker, random.Random(seed)  # noqa: S311
     await broker.offline_session(b"valve", b"cmd/#")
@@ -74,8 +74,8 @@ async def test_random_steps_and_crashes_publish_what_a_model_says(durable_broker
     assert len(await broker.store.states_page(DELAYED.prefix)) == len(model)
 
 
-@pytest.mark.promise("P22")
 @pytest.mark.parametrize("qos", [0, 1, 2])
+@pytest.mark.promise("P22a", "P22h")
 async def test_a_message_whose_commit_a_crash_prevents_is_sent_only_afterwards(broker, qos):
     await delay(broker, "close", 60, qos=qos)
     valve = await broker.subscriber(b"valve", (b"cmd/a", 2), clean=True)
@@ -93,7 +93,7 @@ async def test_a_message_whose_commit_a_crash_prevents_is_sent_only_afterwards(b
     assert pending(broker) == []
 
 
-@pytest.mark.promise("P22")
+@pytest.mark.promise("P22c")
 async def test_a_cancel_wins_while_the_due_message_waits_for_the_store(broker):
     await delay(broker, "cancelled", 1, "log/a", key="a")
     await delay(broker, "kept", 1, "log/a")
@@ -253,10 +253,10 @@ NEWER = {
 }
 
 
-@pytest.mark.promise("P22")
 @pytest.mark.parametrize("newer", NEWER)
 @pytest.mark.parametrize("qos", [0, 1])
 @pytest.mark.parametrize("is_set_aside", [False, True])
+@pytest.mark.promise("P22d")
 async def test_a_newer_message_first_publishes_the_overdue_ones(broker, newer, qos, is_set_aside):
     await delay(broker, "open", 10, qos=qos)
     await delay(broker, "not due", 99)
@@ -287,8 +287,8 @@ async def test_a_newer_message_ends_the_wait_even_without_a_subscriber(broker, n
     assert "a newer message to 'cmd/a' ends the wait" in caplog.text
 
 
-@pytest.mark.promise("P22")
 @pytest.mark.parametrize("session", ["clean", "persistent", "beside an offline one", "shared"])
+@pytest.mark.promise("P22h")
 async def test_qos0_that_a_newer_message_releases_is_sent_only_after_its_commit(broker, session):
     await delay(broker, "open", 10, qos=0)
     if session == "beside an offline one":
