@@ -69,6 +69,18 @@ async def follow(folder, text, verb):
     return done.output
 
 
+@pytest.mark.promise("P24a", "P24b")
+async def test_another_account_gets_only_the_topics_of_its_filters():
+    async with queued(b"order") as (broker, _, new):
+        await broker.restart(sinks=hook(new, workers=1, **WEATHER))
+        await steps.publish(broker, b"sunny", topic=b"weather/1")
+        await steps.done(broker, 1)
+        assert bodies(new) == [b"sunny"]
+        await settled(broker, 1)
+        (letter,) = await steps.dead_letters(broker)
+        assert (letter.message.payload, is_withheld(letter)) == (b"order", True)
+
+
 @pytest.mark.unix_socket
 @pytest.mark.parametrize("cure", ["reissue", pytest.param("drop", marks=pytest.mark.thorough)])
 async def test_each_printed_cure_touches_only_the_withheld_messages(cure, tmp_path):
@@ -129,8 +141,9 @@ async def test_clearing_a_queue_skips_the_withheld_messages(words, page, tmp_pat
 
 @pytest.mark.thorough
 @pytest.mark.unix_socket
-@pytest.mark.parametrize("cure", ["reissue", "drop"])
+@pytest.mark.parametrize("cure", [pytest.param("reissue", marks=pytest.mark.main_path), "drop"])
 @pytest.mark.parametrize("limit", [{"max_dead_letters": 10}, {"max_dead_bytes": 10_500}])
+@pytest.mark.promise("P24d")
 async def test_a_sink_pauses_before_a_limit_and_resumes_after_a_cure(limit, cure, tmp_path):
     async with queued(*[bytes(1000)] * 12) as (broker, _, new):
         await broker.restart(sinks=hook(new, **WEATHER), **limit)
@@ -339,6 +352,7 @@ async def test_reissuing_all_skips_a_former_account_s_dead_letters_and_prints_th
         assert bodies(new)[-1] == b"order"
 
 
+@pytest.mark.promise("P24c")
 async def test_the_api_reissues_many_foreign_messages_only_on_request():
     async with queued(b"order") as (broker, _, new):
         await broker.restart(sinks=hook(new, **WEATHER))
