@@ -1,4 +1,4 @@
-"""The TLS context for connections that the broker opens: webhooks, bridges, and a cluster's NATS.
+"""The TLS context of every client: webhooks, key servers, bridges, NATS and attached programs.
 
 ``ssl.create_default_context`` verifies too strictly, so the flags are set explicitly. A
 certificate may lack extensions that RFC 5280 demands, because many private CAs have no key usage,
@@ -23,6 +23,7 @@ def client_context(
     key_file: str = "",
     check_hostname: bool = True,
     alpn: Sequence[str] = (),
+    ca_option: str = "tls: ca_file",
 ) -> ssl.SSLContext:
     """Make a context that verifies the server, with TLS 1.2 or newer.
 
@@ -32,12 +33,14 @@ def client_context(
     key_file: the certificate's key without a pass phrase. If empty, the key is in cert_file.
     check_hostname: whether the server's certificate must name the host that was dialled.
     alpn: the protocol names to offer.
+    ca_option: what errors call ``ca_file``.
     Raises ValueError, which names the option and the file that cannot be used.
     """
-    for option, path in (("ca_file", ca_file), ("cert_file", cert_file), ("key_file", key_file)):
+    files = {ca_option: ca_file, "tls: cert_file": cert_file, "tls: key_file": key_file}
+    for option, path in files.items():
         if path:
-            existing_file(f"tls: {option}", path)
-    context = _trusting(ca_file, ca_path)
+            existing_file(option, path)
+    context = _trusting(ca_option, ca_file, ca_path)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.check_hostname = check_hostname
@@ -59,7 +62,7 @@ def tls_failure(error: BaseException | None) -> str:
     return reason
 
 
-def _trusting(ca_file: str, ca_path: str) -> ssl.SSLContext:
+def _trusting(ca_option: str, ca_file: str, ca_path: str) -> ssl.SSLContext:
     try:
         is_usable = not ca_path or is_dir(Path(ca_path))
     except OSError as error:
@@ -69,9 +72,9 @@ def _trusting(ca_file: str, ca_path: str) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cafile=ca_file or None, capath=ca_path or None)
     except ssl.SSLError:
-        raise ValueError(f"tls: ca_file {ca_file}: no certificate in it") from None
+        raise ValueError(f"{ca_option} {ca_file}: no certificate in it") from None
     except OSError as error:
-        raise ValueError(f"tls: ca_file {ca_file}: {error.strerror}") from None
+        raise ValueError(f"{ca_option} {ca_file}: {error.strerror}") from None
 
 
 def _load_certificate(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:

@@ -20,17 +20,27 @@ def is_main_thread() -> bool:
 
 def in_daemon_thread[T](call: Callable[[], T], name: str) -> asyncio.Future[T]:
     """Make a call that may hang for good, in a thread that does not keep the process alive."""
-    future: Future[T] = Future()
-    future.set_running_or_notify_cancel()
+    return asyncio.get_running_loop().run_in_executor(_DaemonThreads(name), call)
 
-    def run() -> None:
-        try:
-            future.set_result(call())
-        except BaseException as error:  # noqa: BLE001 - the future passes it to the caller
-            future.set_exception(error)
 
-    Thread(target=run, name=name, daemon=True).start()
-    return asyncio.wrap_future(future)
+class _DaemonThreads(Executor):
+    """Starts a thread for each call."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                future.set_result(fn(*args, **kwargs))
+            except BaseException as error:  # noqa: BLE001 - the future passes it to the caller
+                future.set_exception(error)
+
+        Thread(target=run, name=self._name, daemon=True).start()
+        return future
 
 
 class LastingExecutor(Executor):

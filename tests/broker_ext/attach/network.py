@@ -41,11 +41,12 @@ class Site:
         return {"cert_file": str(file), "key_file": str(file)}
 
     @contextmanager
-    def serving(self, **admin):
+    def serving(self, config=..., **admin):
         files = {"token_file": str(self.admin_token), "attach_token_file": str(self.tokens)}
         self.server = DurableBroker(
             self.folder / "data",
             bind="127.0.0.1:0",
+            config=config,
             durability="os",
             admin={"bind": "127.0.0.1:0", **files, **admin},
         )

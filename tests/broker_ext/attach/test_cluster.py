@@ -17,7 +17,7 @@ pytestmark = [
     pytest.mark.campaign,
     pytest.mark.unix_socket,
     pytest.mark.linux("several loopback addresses"),
-    pytest.mark.promise("P26"),
+    pytest.mark.promise("P26m"),
 ]
 
 

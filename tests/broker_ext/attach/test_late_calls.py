@@ -3,7 +3,6 @@
 import asyncio
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
 import pytest
@@ -11,6 +10,7 @@ import pytest
 from broker_ext import BrokerUnavailable, DurableBroker, StoreUnavailable
 from broker_ext.attach import remote
 from broker_ext.attach.link import PUBLISHES_MAX
+from broker_ext.attach.waits import CHANGES_MAX
 from broker_ext.inline.publishing import LocalPublisher
 from broker_ext.routing.waiting_calls import StoppedBeforeCommit
 from tests.support.waiting import until
@@ -139,8 +139,7 @@ async def test_a_call_gives_up_and_the_thawed_broker_ignores_it(server, call, go
 @pytest.mark.parametrize("way", ATTACHED[:2])
 async def test_the_calls_of_a_burst_give_up_together(server, call, way, monkeypatch):
     """Those that have waited for their turn all the time are not even sent."""
-    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))
-    at_a_time = PUBLISHES_MAX if way == "started" else 2
+    at_a_time = PUBLISHES_MAX if way == "started" else CHANGES_MAX
     now_s = remote.SystemClock().monotonic()
     clock = [now_s]
     monkeypatch.setattr(remote, "ANSWER_S", 0.1)
@@ -149,7 +148,7 @@ async def test_the_calls_of_a_burst_give_up_together(server, call, way, monkeypa
         calls = [asyncio.ensure_future(call("publish", "cmd/1")) for _ in range(3 * at_a_time)]
         await asyncio.sleep(0)
         clock[0] += 0.2
-        monkeypatch.setattr(remote, "connect_for_request", None)  # a later attempt is a TypeError
+        monkeypatch.setattr(remote, "connect_link", None)  # a later attempt is a TypeError
         await asyncio.wait(calls)
     assert all(isinstance(one.exception(), BrokerUnavailable) for one in calls[at_a_time:])
     assert all(isinstance(one.exception(), StoreUnavailable) for one in calls[at_a_time:])
@@ -174,7 +173,7 @@ async def test_calls_to_a_frozen_broker_do_not_pile_up(server, call, monkeypatch
 
 @pytest.mark.parametrize("way", ["without a start"])
 async def test_a_burst_may_take_longer_than_the_limit_while_the_broker_answers(call, monkeypatch):
-    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    monkeypatch.setattr("broker_ext.attach.waits.CHANGES_MAX", 1)
     uptime_s, publish, ahead_s = remote.SystemClock().monotonic(), LocalPublisher.publish, [0]
 
     async def publish_slowly(*arguments, **options):

@@ -2,11 +2,9 @@
 
 import asyncio
 import datetime as dt
-import http.server
 import json
 import socket
 import ssl
-import threading
 import urllib.request
 from contextlib import ExitStack, suppress
 from urllib.parse import urlsplit
@@ -16,11 +14,15 @@ import trustme
 import websockets
 import yaml
 from amqtt.errors import BrokerError
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from websockets.frames import Frame, Opcode
 
 from broker_ext import BrokerUnavailable, DurableBroker, StoreUnavailable
 from broker_ext.attach import frames
 from tests.broker_ext.attach.network import QUERY, TOKEN, UPGRADE, started
+from tests.broker_ext.attach.relay import answering
 from tests.support.processes import run
 from tests.support.waiting import wait_until
 
@@ -45,10 +47,11 @@ def test_handlers_commands_and_subscriptions_work_over_tls(site):
     assert (turn["host"], turn["address"]) == (socket.gethostname(), "127.0.0.1")
 
 
+@pytest.mark.promise("P26l")
 @pytest.mark.parametrize(
     ("certificate", "cure"),
     [
-        ({"authority": trustme.CA()}, "set AMQTT_DURABLE_CA_FILE"),
+        ({"authority": trustme.CA()}, "CA_FILE must have the CA .* intermediate"),
         ({"name": "other.example"}, "use a name that is in the certificate"),
         ({"not_after": dt.datetime(2020, 1, 1, tzinfo=dt.UTC)}, "renew"),
     ],
@@ -59,6 +62,30 @@ def test_the_certificate_is_verified(site, certificate, cure):
             site.program().start_thread()
         with pytest.raises(RuntimeError, match=cure):
             site.program().publish_blocking("t", "")
+
+
+@pytest.mark.main_path
+@pytest.mark.promise("P26l")
+def test_without_the_variable_a_private_ca_is_refused_and_named(site, monkeypatch):
+    monkeypatch.delenv("AMQTT_DURABLE_CA_FILE")
+    with site.serving(**site.certify()), pytest.raises(RuntimeError, match="set AMQTT_DURABLE_CA"):
+        site.program().publish_blocking("t", "")
+
+
+@pytest.mark.parametrize("kind", ["without key usage", "intermediate"])
+def test_a_program_trusts_the_same_cas_as_a_bridge(site, kind):
+    """`openssl req -x509` gives a CA no key usage."""
+    issuer = site.authority.create_child_ca()
+    certificate = x509.load_pem_x509_certificate(issuer.cert_pem.bytes())
+    if kind == "without key usage":
+        key = load_pem_private_key(issuer.private_key_pem.bytes(), None)
+        name, times = certificate.subject, (dt.datetime(year, 1, 1) for year in (2020, 2999))  # noqa: DTZ001
+        builder = x509.CertificateBuilder(name, name, key.public_key(), 1, *times)
+        is_ca = x509.BasicConstraints(ca=True, path_length=None)
+        certificate = builder.add_extension(is_ca, critical=True).sign(key, SHA256())
+    (site.folder / "ca.pem").write_bytes(certificate.public_bytes(Encoding.PEM))
+    with site.serving(**site.certify(authority=issuer)), started(site.program()) as program:
+        program.publish_blocking("t", "")
 
 
 def checks(site):
@@ -188,26 +215,16 @@ async def test_a_partition_blocks_an_event_loop_only_briefly(monkeypatch):
 
 
 @pytest.mark.usefixtures("site")
-@pytest.mark.parametrize(("status", "is_outage"), [(302, True), (502, True), (403, False)])
+@pytest.mark.main_path
+@pytest.mark.promise("P26l")
+@pytest.mark.parametrize(("status", "is_outage"), [(302, True), (503, True), (403, False)])
 def test_a_proxy_refuses_or_is_an_outage_and_no_redirect_is_followed(status, is_outage):
-    class Page(http.server.BaseHTTPRequestHandler):
-        protocol_version = "HTTP/1.1"
-
-        def do_GET(self):
-            paths.append(self.path)
-            self.send_response_only(status)
-            self.send_header("Location", "/other")
-            self.send_header("Content-Length", "0")
-            self.end_headers()
-
-    paths = []
-    with http.server.HTTPServer(("127.0.0.1", 0), Page) as proxy:
-        threading.Thread(target=proxy.serve_forever, args=(0.01,), daemon=True).start()
-        program = DurableBroker(attach=f"http://127.0.0.1:{proxy.server_port}")
-        with pytest.raises((RuntimeError, StoreUnavailable), match=f"HTTP {status}") as raised:
-            program.publish_blocking("t", "")
-        proxy.shutdown()
-    assert (len(paths), isinstance(raised.value, StoreUnavailable)) == (1, is_outage)
+    with (
+        answering(status) as proxy,
+        pytest.raises((RuntimeError, StoreUnavailable), match=f"HTTP {status}") as raised,
+    ):
+        DurableBroker(attach=proxy.url).publish_blocking("t", "")
+    assert (len(proxy.requests), isinstance(raised.value, StoreUnavailable)) == (1, is_outage)
 
 
 @pytest.mark.linux("shards")
