@@ -51,6 +51,7 @@ class Cutting(Readings):
         await super().store(message)
 
 
+@pytest.mark.promise("P26g")
 @pytest.mark.parametrize(("cuts", "call_ms"), [(8, 0), (CUTS_MAX - 1, 60_000)])
 async def test_a_lost_connection_is_no_crash_and_no_failure(broker, host, caplog, cuts, call_ms):
     readings, standby = Cutting(broker.clock, cuts, call_ms), Readings()
@@ -64,6 +65,7 @@ async def test_a_lost_connection_is_no_crash_and_no_failure(broker, host, caplog
     assert "gone without a stop" not in caplog.text
 
 
+@pytest.mark.promise("P26h")
 @pytest.mark.parametrize("batch", [None, 10])
 async def test_a_call_that_outlasts_each_connection_fails_and_blocks_nothing(broker, host, batch):
     readings = Cutting(broker.clock, 1000, 60_000)

@@ -10,6 +10,7 @@ from broker_ext import BrokerUnavailable, DurableBroker
 from broker_ext.admin.attach_tokens import read_attach_tokens
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.attach import url
+from broker_ext.attach.variables import attach_token
 from tests.broker_ext.attach.network import ADMIN_TOKEN, NEW_TOKEN, TOKEN, UPGRADE, started
 from tests.support.waiting import wait_until
 
@@ -26,6 +27,7 @@ async def _reload(listener):
 
 
 @pytest.mark.main_path
+@pytest.mark.promise("P26j", "P26k")
 def test_each_token_opens_only_its_own_routes(site, caplog):
     caplog.set_level("DEBUG")
     with site.serving():
@@ -124,10 +126,10 @@ def test_both_sides_read_the_file_as_any_editor_saves_it(site, monkeypatch, text
     site.tokens.write_bytes(text.encode(encoding))
     assert read_attach_tokens(site.tokens) == [NEW_TOKEN, TOKEN]
     monkeypatch.setenv("AMQTT_DURABLE_TOKEN", "\ufeff" * (encoding != "utf-8") + text)
-    assert url._token() == NEW_TOKEN
+    assert attach_token() == NEW_TOKEN
     monkeypatch.setenv("AMQTT_DURABLE_TOKEN", "the file wins")
     monkeypatch.setenv("AMQTT_DURABLE_TOKEN_FILE", str(site.tokens))
-    assert url._token() == NEW_TOKEN
+    assert attach_token() == NEW_TOKEN
 
 
 @pytest.mark.parametrize("line", ["short", f"{TOKEN} # web", f"{TOKEN}\xa0", f"“{TOKEN}”"])
@@ -156,6 +158,8 @@ def test_a_wrong_token_is_no_outage(site, monkeypatch):
     assert not isinstance(raised.value, BrokerUnavailable)
 
 
+@pytest.mark.main_path
+@pytest.mark.promise("P26k")
 @pytest.mark.parametrize("form", ["https://me:{}@broker", "https://broker?token={}", "{}"])
 def test_a_token_in_the_url_is_refused_and_not_quoted(form):
     with pytest.raises(ValueError, match="AMQTT_DURABLE_TOKEN") as raised:
