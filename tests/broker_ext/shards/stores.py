@@ -8,6 +8,7 @@ from itertools import count
 import pytest
 
 from broker_ext.cli import app
+from broker_ext.history.outdated import OUTDATED
 from broker_ext.wire.home import home_of
 from storage import open_store
 from storage.encryption.database import unlock, with_encryption
@@ -69,6 +70,13 @@ async def entries(store):
 def files_of(directory):
     """Return the content of every file below a directory."""
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def files_beside_mark(source):
+    """Return ``files_of`` the source of a split, which has to be marked, without that mark."""
+    files = files_of(source)
+    del files[source / OUTDATED]
+    return files
 
 
 def put_row(directory, space, key, raw):

@@ -14,6 +14,7 @@ import pytest
 
 from broker_ext.events.reports import RESTORED_THROUGH
 from broker_ext.history.missing_sessions import MISSING
+from broker_ext.history.outdated import clear_outdated
 from broker_ext.inline.publish_checks import encode_output
 from broker_ext.routing.private_copies import private_filter, private_prefix
 from broker_ext.shards.directory import read_manifest
@@ -42,6 +43,7 @@ from tests.broker_ext.shards.stores import (
     alone,
     command,
     entries,
+    files_beside_mark,
     files_of,
     homed,
     must_resume,
@@ -86,7 +88,7 @@ async def test_devices_resume_checked_after_two_splits(tmp_path, old, new, kind)
     before = files_of(old)
     assert "unchecked" not in await split(old, 2, tmp_path / "two")
     assert "unchecked" not in await split(tmp_path / "two", 4, new)
-    assert files_of(old) == before
+    assert files_beside_mark(old) == before
     assert read_manifest(new).count == 4
     generations = []
     for index in range(4):
@@ -136,7 +138,7 @@ async def test_a_split_keeps_all_data_of_an_earlier_release_in_the_right_shards(
     before = files_of(deployment.data)
     said = await split(deployment.data, 3, new, *(["--key-file", keys] if keys else []))
     assert "unchecked" not in said
-    assert files_of(deployment.data) == before
+    assert files_beside_mark(deployment.data) == before
     stored = b"".join(files_of(new).values())
     assert (b"exactly once" in stored) == name.endswith("plain")
     assert (b"firmware/" in stored) != name.endswith("topics")
@@ -271,6 +273,7 @@ async def test_a_group_is_owed_its_backlog_once_and_claims_stay_with_members(tmp
         await backend.deliver(b"jobs/b", b"3", qos=2)
     await split(old, 2, tmp_path / "two")
     await split(tmp_path / "two", 4, new)
+    clear_outdated(old)
     await split(old, 4, tmp_path / "four")
     owed = [(b"jobs/a", b"1", 1), (b"jobs/a", b"2", 1), (b"jobs/b", b"3", 2)]
     for data in (new, tmp_path / "four"):
@@ -474,6 +477,7 @@ async def test_a_running_source_and_a_used_target_are_refused(tmp_path, old, new
     assert "it is a backup" in await split(tmp_path / "backup", 2, new, code=1)
     assert not new.exists()
     await split(old, 2, new)
+    clear_outdated(old)
     before = files_of(new)
     assert f"{new}: the target is not an empty directory" in await split(old, 2, new, code=1)
     assert files_of(new) == before
@@ -528,6 +532,7 @@ async def test_after_a_kill_no_broker_starts_and_a_second_run_succeeds(old, new,
     before = files_of(old)
     for calls in count(0, 1 if long else 3):
         shutil.rmtree(new, ignore_errors=True)
+        clear_outdated(old)
         if not is_killed(calls, "split", "--data", old, "--shards", 2, new):
             break
         if list(new.glob("*/")):
@@ -536,4 +541,4 @@ async def test_after_a_kill_no_broker_starts_and_a_second_run_succeeds(old, new,
         await split(old, 2, new)
         await must_resume(new, 2)
     assert calls > 10
-    assert files_of(old) == before
+    assert files_beside_mark(old) == before

@@ -14,7 +14,7 @@ import pytest
 
 from broker_ext.wire import Publish
 from tests.broker_ext.shards.served import served
-from tests.broker_ext.shards.stores import command, files_of, homed
+from tests.broker_ext.shards.stores import command, files_beside_mark, files_of, homed
 from tests.releases import traffic
 from tests.releases.recorded import RecordedDeployment
 from tests.support import processes
@@ -120,7 +120,7 @@ async def test_a_fleet_keeps_its_backlogs_through_splits_and_a_restore(tmp_path,
         await devices.publish(deployment, b"released")
     before = files_of(old)
     await command("split", "--data", old, "--shards", 2, two)
-    assert files_of(old) == before
+    assert files_beside_mark(old) == before
 
     async with serving(two, 2) as deployment:
         await devices.publish(deployment, b"sharded")
