@@ -28,7 +28,7 @@ async def problems(
     """
     limit = min(max(limit, 1), PAGE_MAX)
     if client_id is None:
-        counts, rows = problem_counts(broker), [_row(one) for one in _worst(broker, limit)]
+        counts, rows = problem_counts(broker), [_row(broker, one) for one in _worst(broker, limit)]
     else:
         rows = problems_of(broker, name_of(client_id))
         counts = _with_all_kinds(Counter(row["kind"] for row in rows))
@@ -93,7 +93,7 @@ def problem_counts(broker: Broker) -> dict[str, int]:
 
 def problems_of(broker: Broker, client_id: bytes) -> list[responses.ProblemRow]:
     """Describe the problems of one client."""
-    return [_row(problem) for problem in _of(broker, client_id)]
+    return [_row(broker, problem) for problem in _of(broker, client_id)]
 
 
 def troubled_clients(broker: Broker, limit: int) -> list[bytes]:
@@ -133,12 +133,15 @@ def _with_all_kinds(counts: Counter[ProblemKind]) -> dict[str, int]:
     return {kind.value: counts[kind] for kind in ProblemKind}
 
 
-def _row(problem: ClientProblem) -> responses.ProblemRow:
+def _row(broker: Broker, problem: ClientProblem) -> responses.ProblemRow:
+    runner = broker.handlers.runners.get(problem.client_id.encode())
+    seen_ms = None if runner is None else runner.monitor.last_seen_ms(problem.kind)
+    last_ms = problem.last_ms if seen_ms is None else seen_ms or problem.since_ms
     return {
         "client_id": problem.client_id,
         "kind": problem.kind,
         "times": problem.times,
-        "since_ms": problem.since_ms,
-        "last_ms": problem.last_ms,
+        "since_ms": min(problem.since_ms, last_ms),
+        "last_ms": last_ms,
         "text": problem.text,
     }

@@ -1,18 +1,20 @@
 """Selects the sessions for one page of the operation ``sessions``.
 
 The list has three parts: urgent sessions, which need an operator's attention; the other stored
-sessions; and the online sessions that are not listed yet. A page token is the letter of a part,
-followed by a position: an index in the first part, and the last client id in the other parts.
+sessions; and the online sessions that are not listed yet, with the ids that have only commands.
+A page token is the letter of a part, followed by a position: an index in the first part, and the
+last client id in the other parts.
 """
 
 import heapq
 from contextlib import aclosing
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final, Literal
 
 from broker_ext.admin.arguments import name_of, number_of
 from broker_ext.admin.errors import OperationRefused
-from broker_ext.admin.session_scan import SNAPSHOT_COST, SessionScan
+from broker_ext.admin.session_scan import SNAPSHOT_COST, SessionScan, is_session
 from broker_ext.broker import Broker
 from broker_ext.metrics.events import text_of
 from storage.api import UNCLAIMED, Consumer
@@ -74,7 +76,7 @@ async def list_page(
     if token[0] == STORED and page.missing:
         token = await page.add_stored(name_of(token[1:]) or None)
     if token[0] == ONLINE and page.missing:
-        token = page.add_online(name_of(token[1:]))
+        token = await page.add_online(name_of(token[1:]))
     return page.listed, token
 
 
@@ -115,10 +117,30 @@ class _Page:
             user = await self._broker.store.owner(client_id)
         except RecordDamaged:
             return False  # the scan also skips damaged records; `check` reports them
+        if user is None and self._is_commanded(client_id):
+            return True
         if user is not None and query.matches(client_id, user, is_online=False):
             return True
         self._scan.budget -= SNAPSHOT_COST
         return False
+
+    def _is_commanded(self, client_id: bytes) -> bool:
+        """Return whether commands wait for an offline client id that meets the query."""
+        queue = self._broker.commands.devices.queues.get(client_id)
+        if queue is None or queue.commands[0].due_ms > self._broker.clock.now_ms():
+            return False
+        last = self._broker.events.last_connection(text_of(client_id))
+        user = name_of(last.user) if last else b""
+        return client_id not in self._online and self._query.matches(
+            client_id, user, is_online=False
+        )
+
+    async def _is_stored(self, client_id: bytes) -> bool:
+        try:
+            snapshot = await self._broker.store.snapshot(client_id)
+        except RecordDamaged:
+            return True
+        return snapshot is not None and await is_session(self._broker, snapshot.consumer)
 
     async def add_stored(self, after: bytes | None) -> str:
         def is_wanted(record: Consumer) -> bool:
@@ -136,11 +158,12 @@ class _Page:
                     break
         return ONLINE if scan.is_complete else STORED + (scan.after or b"").decode()
 
-    def add_online(self, after: bytes) -> str:
+    async def add_online(self, after: bytes) -> str:
         """Add the online sessions that the scan of the store has not listed.
 
         Normally these are the clean sessions. A query for online sessions skips that scan, so its
-        persistent sessions are added here too.
+        persistent sessions are added here too. So are the offline client ids that have commands,
+        but no session.
         """
         takes_all = self._query.state == "online"
         client_ids = (
@@ -151,7 +174,14 @@ class _Page:
             and client_id not in self._urgent
             and self._query.matches(client_id, session.user, is_online=True)
         )
+        commanded = (
+            client_id
+            for client_id in self._broker.commands.devices.queues
+            if client_id > after and client_id not in self._urgent and self._is_commanded(client_id)
+        )
         missing = self.missing
-        found = heapq.nsmallest(missing + 1, client_ids)
-        self.listed |= {client_id: ONLINE + text_of(client_id) for client_id in found[:missing]}
+        found = heapq.nsmallest(missing + 1, chain(client_ids, commanded))
+        offline = [one for one in found[:missing] if one not in self._online]
+        stored = {one for one in offline if await self._is_stored(one)}
+        self.listed |= {one: ONLINE + text_of(one) for one in found[:missing] if one not in stored}
         return ONLINE + found[missing - 1].decode() if len(found) > missing else ""

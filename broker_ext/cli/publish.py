@@ -15,7 +15,7 @@ from broker_ext.config.data_directory import DEFAULT_DATA
 from storage.system.timeline import date_text
 
 if TYPE_CHECKING:
-    from broker_ext.admin.responses import Published
+    from broker_ext.admin.responses import OvertakenCommands, Published
 
 app = typer.Typer()
 
@@ -67,6 +67,7 @@ def publish(  # noqa: PLR0913 - each is an option
 
     Give the payload as MESSAGE, which may be '', or with --file. With --delay, the broker stores
     the message until it is due, and --expiry counts from then. `delayed` lists such messages.
+    A message ends the wait of its topic's commands, which are sent first or dropped.
     """
     if (message is None) == (file is None):
         raise typer.BadParameter("give either MESSAGE or --file")
@@ -99,6 +100,16 @@ def publish(  # noqa: PLR0913 - each is an option
         _print_published(result)
     else:
         _print_delayed(result)
+    if "commands" in result and not as_json:
+        _print_commands(result["commands"], is_delayed=delay is not None)
+
+
+def _print_commands(commands: OvertakenCommands, *, is_delayed: bool) -> None:
+    when, verb = ("if they still wait then, ", "will be") if is_delayed else ("", "were")
+    if sent := commands["sent"]:
+        typer.echo(f"{when}{sent:,} waiting command(s) {verb} sent first, beyond recall")
+    if dropped := commands["dropped"]:
+        typer.echo(f"{when}{dropped:,} waiting command(s) of the topic {verb} dropped")
 
 
 def _print_delayed(result: Published) -> None:

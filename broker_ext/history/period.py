@@ -84,9 +84,9 @@ class HistoryPeriod:
                 return arrived_ms(entries[0])
         return self._committer.clock.now_ms()
 
-    async def is_empty(self) -> bool:
+    async def is_empty(self, stored_after: int | None = None) -> bool:
         """Locate the period, and read up to its first message. Returns whether there is none."""
-        await self.locate(None)
+        await self.locate(stored_after)
         while not self.is_read:
             if await self.next_page():
                 return False

@@ -1,11 +1,12 @@
 // The commands that programs have sent to devices.
 
-import { useState } from "./vendor/hooks.js";
+import { useEffect, useState } from "./vendor/hooks.js";
 import { Action } from "./action.js";
 import { change } from "./api.js";
-import { popUp } from "./dialog.js";
+import { Dialog } from "./dialog.js";
 import { count, duration, plural, time } from "./format.js";
 import { html, Name } from "./markup.js";
+import { leaveCommand } from "./navigation.js";
 import { announce } from "./notices.js";
 import { Listing, useCurrent, useList } from "./paging.js";
 import { Fetched, Head } from "./payload.js";
@@ -14,6 +15,7 @@ import { Search } from "./search.js";
 
 const PAGE = 10;
 const BRIEF = 5;
+const BATCH_MS = 1000; // the messages of one commit share their time
 const STATES = ["pending", "scheduled", "queued", "sent", "delivered", "dropped", "unknown"];
 const TONES = { dropped: "loss", unknown: "warning" };
 const ORDINARY = ["scheduled", "queued", "sent", "cancelled"];
@@ -24,17 +26,17 @@ const State = (one) => html`<span class=${toneOf(one)}>${one.state}</span> <p cl
 /** A command of 3.2.0 has only its due time. */
 const acceptedAt = ({ accepted_ms, due_ms }) => accepted_ms || due_ms;
 
-/** The broker lists finished commands by their expiry, so the page sorts those that it has loaded. */
+/** Each request returns the newest of the commands that it has read, so the page merges them. */
 function useCommands(query, step) {
   const isExact = ({ id }) => id === query.search;
   const sorted = (rows) => rows.toSorted((a, b) => isExact(b) - isExact(a) || acceptedAt(b) - acceptedAt(a));
-  return useList("commands", query, step, { sorted });
+  return useList("commands", { ...query, newest: true }, step, { sorted });
 }
 
 /** Say where a search has stopped, if it has not read all commands. */
 const stopOf = (list) => !list.isStopped ? undefined : html`
   <p class="soft">
-    Searched ${plural(list.searched, "command")}${list.page.stopped_at_ms > 0 && `, back to those that expire on ${time(list.page.stopped_at_ms)}`}.
+    Searched ${plural(list.searched, "command")}${list.page.stopped_at_ms > 0 && `, back to those that expire on ${time(list.page.stopped_at_ms)}`}. Newer ones may be missing.
     ${" "}<button class="plain" onClick=${list.showMore}>Search further</button>
   </p>`;
 
@@ -51,16 +53,19 @@ function Facts({ command }) {
     ${command.reply_bytes !== null && html`<h3>Reply</h3><${Fetched} operation="reply_show" request=${{ id }} />`}`;
 }
 
-/** Everything about one command, kept current. */
-function Details({ listed }) {
-  const { value, failure } = useCurrent((ask) => ask("commands", { id: listed.id }), []);
+/** A dialog with everything about one command, kept current. */
+export function Command({ id }) {
+  const { value, failure } = useCurrent((ask) => ask("commands", { id }), [id]);
+  const [command] = value?.commands ?? [];
   return html`
-    <${Head} title="Command" />
-    <p role="status" class="warning">${failure}</p>
-    <${Facts} command=${value?.commands[0] ?? listed} />`;
+    <${Dialog} class="small payload" aria-label="Command" onClose=${leaveCommand}>
+      <${Head} title="Command" />
+      <p role="status" class="warning">${failure}</p>
+      ${command ? html`<${Facts} command=${command} />` : value && html`<p>The broker knows no command with the id <bdi>${id}</bdi>, or has forgotten it.</p>`}
+    <//>`;
 }
 
-const DetailsButton = (one) => html`<button class="plain" onClick=${() => popUp("Command", html`<${Details} listed=${one} />`, "payload")}>Details</button>`;
+const DetailsLink = ({ id }) => html`<a class="plain" href="#command/${encodeURIComponent(id)}">Details</a>`;
 
 const recalling = ({ id, device }) => ({
   title: html`Recall the command <bdi>${id}</bdi>?`,
@@ -70,7 +75,7 @@ const recalling = ({ id, device }) => ({
 async function recall({ id, device }) {
   const { recalled, command } = await change("command_recall", { id });
   if (!command) throw new Error("The broker has forgotten the command.");
-  if (!recalled) throw new Error(command.text);
+  if (!recalled) throw Object.assign(new Error(command.text), { title: "It is too late for a recall" });
   announce(html`Recalled <bdi>${id}</bdi>. <bdi>${device}</bdi> will never get it.`);
 }
 
@@ -113,7 +118,7 @@ export function Commands({ asked, now }) {
               <td><${State} ...${one} /></td>
               <td class="short" data-label="accepted">${one.accepted_ms > 0 && html`<span title=${time(one.accepted_ms)}>${duration(now - one.accepted_ms)} ago</span>`}</td>
               <td class="actions">
-                <${DetailsButton} ...${one} />
+                <${DetailsLink} ...${one} />
                 ${one.can_recall && html`<${Action} run=${() => recall(one)} question=${recalling(one)}>Recall<//>`}
               </td>
             </tr>`)}</tbody>
@@ -124,23 +129,33 @@ export function Commands({ asked, now }) {
     </section>`;
 }
 
+/** The history lacks a command that no persistent session needs, so even a new trace may find an older message. */
+function whyNotTraced({ can_recall, state, sent_ms }, { stored_ms }) {
+  if (can_recall || state === "dropped") return "The newest command has not been published.";
+  return sent_ms > stored_ms + BATCH_MS && "The newest command was published later.";
+}
+
 /** The newest commands of a `device` or a `topic`, if it has any.
-    unsentNote: Is shown if the newest command was never published. */
-export function RecentCommands({ device, topic, unsentNote }) {
+    traced: The message whose outcomes follow the list. A warning says if that is not the newest command.
+    onSent: Gets a text that changes whenever a listed command has been published. */
+export function RecentCommands({ device, topic, traced, onSent }) {
   const list = useCommands({ device, topic }, BRIEF);
   const [newest] = list.rows;
+  const sent = JSON.stringify(list.rows.filter((one) => one.sent_ms > 0).map((one) => one.id));
+  useEffect(() => { if (sent !== "[]") onSent?.(sent); }, [sent]);
+  const warning = newest && traced?.offset > 0 && whyNotTraced(newest, traced);
   return (newest || list.isStopped) && html`
     <div class="commands">
       <h3>Commands${topic && " of this topic"}</h3>
       <p role="status" class="warning">${list.failure}</p>
       <ul>${list.rows.map((one) => html`
         <li key=${one.id}>
-          <${DetailsButton} ...${one} />
+          <${DetailsLink} ...${one} />
           ${one.accepted_ms > 0 && html`<time>${time(one.accepted_ms)}</time>`} <${Name} text=${one.id} /> <${State} ...${one} />
         </li>`)}
       </ul>
       ${stopOf(list)}
       ${newest?.device && html`<a class="more" href="#commands/${encodeURIComponent(newest.device)}">All commands of <bdi>${newest.device}</bdi></a>`}
-      ${unsentNote && (newest?.can_recall || newest?.state === "dropped") && html`<p class="warning">${unsentNote}</p>`}
+      ${warning && html`<p class="warning">${warning} The outcomes below concern another message.</p>`}
     </div>`;
 }

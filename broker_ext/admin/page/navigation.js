@@ -1,6 +1,6 @@
 // The views of the dashboard, and the URL fragment that selects a view.
 //
-// #SECTION opens the view with that section. #session/ID opens a session over the current view,
+// #SECTION opens the view with that section. #session/ID and #command/ID open a dialog over the current view,
 // #message/TOPIC?OFFSET traces a message, and #commands/ID lists the commands of a device.
 
 import { useEffect, useLayoutEffect, useState } from "./vendor/hooks.js";
@@ -8,6 +8,8 @@ import { focusHeading } from "./focus.js";
 import { html } from "./markup.js";
 
 const SESSION = "#session/";
+const COMMAND = "#command/";
+const isDialog = (hash) => hash.startsWith(SESSION) || hash.startsWith(COMMAND);
 
 export const isStandby = ({ cluster, history, shards }) => Boolean(cluster && !history && !shards);
 export const hasSessions = (state) => Boolean(state.at_ms) && !isStandby(state);
@@ -39,14 +41,15 @@ function partsOf(hash) {
   return { section, name: decoded(name), offset: Number(offset ?? 0) };
 }
 
-/** Return the place that the URL selects. A session opens over the place `before`.
-    `depth` counts the entries of the browser's history since the last entry without a session. */
+/** Return the place that the URL selects. A session or a command opens over the place `before`.
+    `depth` counts the entries of the browser's history since the last entry without a dialog. */
 function placeAfter(before) {
   const { hash } = location;
-  if (hash.startsWith(SESSION)) {
+  if (isDialog(hash)) {
     const depth = history.state?.depth ?? before.depth + 1;
     history.replaceState({ depth }, "");
-    return { ...before, hash, depth, session: decoded(hash.slice(SESSION.length)) };
+    const id = decoded(hash.slice(hash.indexOf("/") + 1));
+    return { ...before, hash, depth, ...hash.startsWith(SESSION) ? { session: id, command: undefined } : { command: id } };
   }
   const parts = partsOf(hash);
   const [view] = (VIEWS.find(({ ids }) => ids.includes(parts.section)) ?? VIEWS[0]).ids;
@@ -61,11 +64,12 @@ function placeAfterClick(place, link) {
 
 function firstPlace() {
   const { hash } = location;
-  if (hash.startsWith(SESSION) && !history.state) { // closing the session needs an entry to go back to
-    history.replaceState(null, "", "#overview");
+  const view = hash.startsWith(COMMAND) ? "messages" : "overview";
+  if (isDialog(hash) && !history.state) { // closing the dialog needs an entry to go back to
+    history.replaceState(null, "", `#${view}`);
     history.pushState(null, "", hash);
   }
-  return placeAfter({ depth: 0, view: "overview", section: "overview", revisits: 0 });
+  return placeAfter({ depth: 0, view, section: view, revisits: 0 });
 }
 
 /** Move the focus to a section. Scroll to the section, and again as lists load, until the user takes over.
@@ -87,7 +91,7 @@ function holdInView(id) {
 
 /** Follow the URL fragment, and scroll to its section.
     Returns the `hash`, the ids of the `view` and of its chosen `section`, the parts of #SECTION/NAME?OFFSET,
-    the id of the open `session`, if there is one, and `revisits`, which grows when a link leads to the same place again. */
+    the ids of the open `session` and `command`, if any, and `revisits`, which grows when a link leads to the same place again. */
 export function usePlace() {
   const [place, setPlace] = useState(firstPlace);
   useLayoutEffect(() => {
@@ -110,6 +114,9 @@ export function usePlace() {
 
 /** Close the open session by going back, so that the Back button does not open the session again. */
 export const leaveSession = () => history.state?.depth && history.go(-history.state.depth);
+
+/** Likewise for the open command. A session that is open below it stays open. */
+export const leaveCommand = () => history.state?.depth && history.back();
 
 /** The browser drops the focus if the fragment is also the id of a heading, as #sessions is on Overview. */
 const keepFocus = ({ currentTarget: link }) => setTimeout(() => link.focus({ preventScroll: true }));

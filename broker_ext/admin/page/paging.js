@@ -15,6 +15,7 @@ const PAUSE_FACTOR = 30; // together with the stream of updates, refreshes take 
 // 60 seconds, with SQLite and one tab of Chromium, on two busy cores of an AMD EPYC.
 const WORK_MS_MAX = 400; // a request does bounded work, so a slower request has waited for an outage
 const REQUEST_ROWS_MAX = 100;
+const SCAN_ROWS_MAX = 1000; // the most that the broker returns
 const SORTED_MAX = 5000; // sorting happens in the browser, which must first load the rows
 
 /** The operations that return a list.
@@ -22,7 +23,7 @@ const SORTED_MAX = 5000; // sorting happens in the browser, which must first loa
     rows: Returns the rows of a result.
     after, next: The argument and the field of the result that continue the list, if they have other names.
     isScan: A search may have to read millions of records. So it stops after one request, and each
-      `showMore` doubles its requests. */
+      `showMore` doubles its requests. Each request returns the best rows of its records, which the caller sorts. */
 const LISTS = {
   sessions: { id: "client_id", rows: (page) => page.sessions },
   groups: { id: "name", rows: (page) => page.groups },
@@ -90,14 +91,15 @@ export function Freshness({ what, current: { loadedAt, pauseMs, reload }, now })
 
 /** Return the first `limit` rows of a list, whether more follow, the last result, and how many records a scan has read. */
 export async function firstRows(ask, operation, query, limit, requestsMax = Infinity) {
-  const { id, rows: rowsOf, after = "after", next = "next" } = LISTS[operation];
+  const { id, rows: rowsOf, after = "after", next = "next", isScan } = LISTS[operation];
   const rows = new Map(); // a row that moves between two requests is returned twice
   let page, requests = 0, searched = 0;
   do { // a search reads a bounded number of sessions, so a page may be short or empty
-    page = await ask(operation, { ...query, [after]: page?.[next], limit: Math.min(limit - rows.size, REQUEST_ROWS_MAX) });
+    const wanted = isScan ? Math.min(limit, SCAN_ROWS_MAX) : Math.min(limit - rows.size, REQUEST_ROWS_MAX);
+    page = await ask(operation, { ...query, [after]: page?.[next], limit: wanted });
     for (const row of rowsOf(page)) rows.set(row[id], row);
     searched += page.searched ?? 0;
-  } while (page[next] && rows.size < limit && ++requests < requestsMax);
+  } while (page[next] && (isScan || rows.size < limit) && ++requests < requestsMax);
   return { rows: [...rows.values()], isCut: Boolean(page[next]), page, searched };
 }
 
@@ -105,27 +107,31 @@ export async function firstRows(ask, operation, query, limit, requestsMax = Infi
     operation: One of LISTS.
     query: The arguments of the operation.
     step: How many rows are shown at first, and added by each call of `showMore`.
-    sorting: See useSorting. While it sorts, all rows are loaded.
+    sorted, isSorted: See useSorting. While it sorts, all rows are loaded.
+    loadedMin: How many rows are loaded at least.
     Returns `rows`, `page` (the last result), `reload`, and the other properties that `Listing` needs.
-    A scan `isStopped` if all its rows are shown, and it has read only `searched` records. */
-export function useList(operation, query, step, sorting = { sorted: (rows) => rows }) {
+    `all` has the loaded rows, and `isWhole` says that the list has no others.
+    A scan `isStopped` if it has read only `searched` records, and the others may have better rows. */
+export function useList(operation, query, step, { sorted = (rows) => rows, isSorted = false, loadedMin = 0 } = {}) {
   const asked = JSON.stringify(query);
   const [more, setMore] = useState({});
   const shown = more.asked === asked ? more.shown : step;
   const { isScan } = LISTS[operation];
-  const limit = sorting.isSorted ? SORTED_MAX : shown + (isScan ? REQUEST_ROWS_MAX - step : 0); // a scan's rows come out of order
+  const limit = isSorted ? SORTED_MAX : Math.max(isScan ? shown + 1 : shown, loadedMin); // only a further row shows that a scan has more
   const requestsMax = isScan ? 2 ** (shown / step - 1) : Infinity;
   const { value, ...current } = useCurrent(async (ask) => ({ asked, limit, ...await firstRows(ask, operation, query, limit, requestsMax) }), [asked, limit]);
   const { rows = [], isCut, searched, limit: loaded } = value?.asked === asked ? value : {};
   return {
     ...current,
-    rows: sorting.sorted(rows, current.loadedAt).slice(0, shown),
+    rows: sorted(rows, current.loadedAt).slice(0, shown),
+    all: rows,
+    isWhole: loaded === limit && !(isCut || current.failure || value.page.missing_shards),
     page: value?.page,
     isLoading: loaded !== limit && !current.failure,
-    isPartlySorted: sorting.isSorted && loaded === limit && isCut,
-    isStopped: isScan && isCut && rows.length <= shown,
+    isPartlySorted: isSorted && loaded === limit && isCut,
+    isStopped: isScan && isCut,
     searched,
-    hasMore: rows.length > shown || (isCut && !sorting.isSorted),
+    hasMore: rows.length > shown || (isCut && !isSorted),
     showMore: () => setMore({ asked, shown: shown + step }),
   };
 }

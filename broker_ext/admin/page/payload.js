@@ -7,8 +7,12 @@ import { count, size } from "./format.js";
 import { html } from "./markup.js";
 
 const SHOWN_BYTES = 64000;
+const SAVING_MS = 60000; // a download reads its URL after the click
 
-export const bytesOf = (base64) => Uint8Array.from(atob(base64), (character) => character.charCodeAt(0));
+export function bytesOf(base64) {
+  const text = atob(base64); // Uint8Array.from would first make a list of all characters
+  return new Uint8Array(text.length).map((_, i) => text.charCodeAt(i));
+}
 
 /** Return bytes as text if they are UTF-8, and else in hexadecimal. */
 export function readable(bytes, isCut) {
@@ -19,14 +23,29 @@ export function readable(bytes, isCut) {
   }
 }
 
-function Content({ topic, qos, bytes: loaded, payload_bytes = 0 }) {
+/** load: Returns the whole payload. A failure stays in this dialog, which another popup would replace. */
+function Download({ topic, load }) {
+  const [progress, setProgress] = useState("");
+  const save = async () => {
+    setProgress("Loading ...");
+    const href = URL.createObjectURL(new Blob([await load()], { type: "application/octet-stream" }));
+    Object.assign(document.createElement("a"), { href, download: `${topic.replace(/[^\w-]/g, "_").slice(-100)}.bin` }).click();
+    setTimeout(() => URL.revokeObjectURL(href), SAVING_MS);
+    setProgress("");
+  };
+  return html`<menu><span role="status" class="soft">${progress}</span><button onClick=${() => save().catch((error) => setProgress(error.message))}>Download</button></menu>`;
+}
+
+/** loadWhole: See Download. It is missing if the broker does not keep the message. */
+function Content({ topic, qos, bytes: loaded, payload_bytes = 0, loadWhole }) {
   const bytes = loaded.subarray(0, SHOWN_BYTES);
   const isCut = bytes.length < payload_bytes;
   const { isBinary, text } = readable(bytes, isCut);
   return html`
     <p class="brief"><strong>${topic}</strong></p>
-    <p class="soft">QoS ${qos}, ${size(payload_bytes)}, ${isBinary ? "binary, in hexadecimal" : "UTF-8"}${isCut && `; the first ${size(bytes.length)} are shown`}</p>
-    <pre>${text}</pre>`;
+    <p class="soft">${qos !== undefined && `QoS ${qos}, `}${size(payload_bytes)}, ${isBinary ? "binary, in hexadecimal" : "UTF-8"}${isCut && `; the first ${size(bytes.length)} are shown`}</p>
+    <pre>${text}</pre>
+    ${isCut && (loadWhole || loaded.length === payload_bytes) && html`<${Download} topic=${topic} load=${loaded.length === payload_bytes ? () => loaded : loadWhole} />`}`;
 }
 
 export const Head = ({ title = "Payload" }) => html`<form method="dialog" class="head"><h2>${title}</h2><button class="plain" aria-label="Close">×</button></form>`;
@@ -39,8 +58,9 @@ export function Fetched({ operation, request }) {
   useEffect(() => {
     let isWanted = true;
     setShown(null);
+    const loadWhole = async () => bytesOf((await ask(operation, { ...request, whole: true })).payload);
     ask(operation, request)
-      .then((message) => html`<${Content} ...${message} bytes=${bytesOf(message.payload ?? "")} />`, (error) => html`<p role="status">${error.message}</p>`)
+      .then((message) => html`<${Content} ...${message} bytes=${bytesOf(message.payload ?? "")} loadWhole=${loadWhole} />`, (error) => html`<p role="status">${error.message}</p>`)
       .then((content) => isWanted && setShown(content));
     return () => { isWanted = false; };
   }, [operation, JSON.stringify(request)]);

@@ -4,7 +4,7 @@ import { useState } from "./vendor/hooks.js";
 import { confirmFirst } from "./action.js";
 import { ask, change } from "./api.js";
 import { acceptClick } from "./clicks.js";
-import { count, time } from "./format.js";
+import { count, plural, time } from "./format.js";
 import { html } from "./markup.js";
 import { deleting } from "./retained.js";
 import { pendingLoss } from "./timers.js";
@@ -18,8 +18,14 @@ const RETAINED = {
 
 const replacing = ({ topic }) => ({ title: html`Replace the retained message of <bdi>${topic}</bdi>?`, loss: "Its payload will be lost." });
 
+/** verb: "will be" or "were". */
+const fateOf = ({ sent, dropped }, verb) => [
+  dropped > 0 && `${plural(dropped, "waiting command")} ${dropped === 1 ? verb.replace("were", "was") : verb} dropped, and never sent.`,
+  sent > 0 && `${plural(sent, "waiting command")} ${sent === 1 ? verb.replace("were", "was") : verb} sent first, and can no longer be recalled.`,
+].filter(Boolean).join(" ");
+
 /** Return the question and its verb, if publishing a message would delete or replace another message. */
-async function questionBefore({ topic, payload, retain, key }) {
+async function replacementOf({ topic, payload, retain, key }) {
   const retained = retain && await ask("retained_show", { topic }).catch((error) => { if (error.code !== 404) throw error; });
   const [pending] = key ? (await ask("delayed", { key })).delayed : [];
   if (pending) {
@@ -27,6 +33,16 @@ async function questionBefore({ topic, payload, retain, key }) {
     return [{ title: html`Replace the delayed message with the key <bdi>${key}</bdi>?`, loss }, "Replace"];
   }
   return retained && (payload ? [replacing(retained), "Replace"] : [deleting(retained), "Delete"]);
+}
+
+/** Like replacementOf, but also if the message would end the wait of commands. */
+async function questionBefore(message) {
+  const { topic, qos, delay_ms } = message;
+  const fate = fateOf(await ask("publish_preview", { topic, qos, delay_ms }), "will be");
+  const replacement = await replacementOf(message);
+  if (!fate) return replacement;
+  const [{ title, loss }, verb] = replacement || [{ title: html`Publish to <bdi>${topic}</bdi>, where commands wait?` }, "Publish"];
+  return [{ title, loss: html`${loss} ${delay_ms ? "If they still wait when the message is due:" : "A newer message of their topic ends the wait of commands."} <strong>${fate}</strong>` }, verb];
 }
 
 function Outcome({ topic, offset, has_subscribers, is_sent, shard, due_ms, replaced }) {
@@ -59,7 +75,7 @@ export function Publish({ canDelay }) {
     const publish = async () => {
       const result = await change("publish", message);
       retain.checked = false;
-      setOutcome(html`${RETAINED[result.retained]} <${Outcome} topic=${message.topic} ...${result} />`);
+      setOutcome(html`${RETAINED[result.retained]} <${Outcome} topic=${message.topic} ...${result} /> ${result.commands && !result.due_ms && html`<span class="warning">${fateOf(result.commands, "were")}</span>`}`);
     };
     attempt(async () => {
       const question = await questionBefore(message);

@@ -17,7 +17,7 @@ const URGENT_MAX = 20;
 
 /** What the client would get if it reconnected now. */
 function Outlook({ outlook, ends, isOnline, left_ms, near }) {
-  if (!outlook) return html`<span class="soft">clean session</span>`;
+  if (!outlook) return html`<span class="soft">${isOnline ? "clean session" : "no session, commands wait"}</span>`;
   if (ends) return html`<span class="soft">ends with its connection</span>`;
   if (!outlook.session_present) return html`<span class="loss" title=${outlook.text}>${isOnline ? "was reset" : "is reset"}</span>`;
   const verdict = { 200: "resumes", 409: "resumes unchecked", 410: "resumes after a gap" }[outlook.code];
@@ -53,7 +53,7 @@ function Row({ one, hasUser, now }) {
     <tr>
       <th scope="row"><${ClientName} id=${one.client_id} /></th>
       ${hasUser && html`<td><${Name} text=${one.user} /></td>`}
-      <td class="short ${!one.connected ? "" : one.problems.length > 0 ? "warning" : "here"}">${one.connected ? "online" : `offline ${duration(now - one.since_ms)}`}</td>
+      <td class="short ${!one.connected ? "" : one.problems.length > 0 ? "warning" : "here"}">${one.connected ? "online" : `offline ${one.since_ms ? duration(now - one.since_ms) : ""}`}</td>
       <td class="soft short">${one.address}</td>
       <td class="number" data-unit="queued">${hasBacklog ? count(one.waits) : ""}</td>
       <td class="number" data-label="oldest">${hasBacklog && one.oldest_ms ? duration(now - one.oldest_ms) : ""}</td>

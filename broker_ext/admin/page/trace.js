@@ -13,7 +13,6 @@ import { PendingPayload } from "./timers.js";
 const GONE = 410;
 const LOSSES = new Set(["lost", "dead letter"]);
 const PENDING = { waits: "queued", "under way": "in flight" };
-const UNSENT = "The newest command has not been published. The outcomes below concern another message.";
 const label = (outcome) => PENDING[outcome] ?? outcome;
 const isPending = (trail) => Object.keys(PENDING).some((outcome) => trail?.counts[outcome]);
 const isRetry = ({ outcome, outbox_id }) => outbox_id > 0 && outcome in PENDING;
@@ -98,11 +97,16 @@ async function withTopicRenewed(ask, found, given) {
 }
 
 /** Return the `load` of useCurrent for one trace. It finds the message, and then follows that message while
-    a subscriber still waits for it. A refusal is final, because a search can be expensive. */
+    a subscriber still waits for it. A refusal is final, because a search can be expensive.
+    But it begins again when its argument `sent` changes, because the topic then has a newer command. */
 function follower(readings, given) {
-  let found;
-  return async (ask) => {
-    if (!found) return found = await traceFirst(ask, readings, given).catch(refusalOf);
+  let found, sentBefore;
+  return async (ask, sent) => {
+    if (!found || sent !== sentBefore) {
+      found = await traceFirst(ask, readings, given).catch(refusalOf);
+      sentBefore = sent;
+      return found;
+    }
     if (isPending(found.trail)) {
       const { message: { topic, offset }, messages, retained, delayed, commands } = found.trail;
       // Each shard has its own offsets, so a trace by topic can only be repeated.
@@ -121,8 +125,9 @@ function follower(readings, given) {
 export function Trace({ asked, offset, revisits, shards, now }) {
   const field = useRef();
   const [current, setCurrent] = useState({});
+  const [sent, setSent] = useState("");
   const trace = (readings, given = {}) => setCurrent({ load: follower(readings, given), readings, given });
-  const { value, failure, ...freshness } = useCurrent(async (ask) => ({ of: current, ...await current.load?.(ask) }), [current]);
+  const { value, failure, ...freshness } = useCurrent(async (ask) => ({ of: current, ...await current.load?.(ask, sent) }), [current, sent]);
   const { trail, reading, digits, refusal, needsTopic } = value?.of === current ? value : {};
   // A command that was never published is not in the history, so even a refused trace may have commands.
   const tried = refusal ? current.readings.at(-1) : reading;
@@ -164,7 +169,7 @@ export function Trace({ asked, offset, revisits, shards, now }) {
       ${isPending(trail) && html`<${Freshness} what="Outcomes" current=${freshness} now=${now} />`}
       ${trail?.retained && html`<${RetainedMessage} ...${trail.retained} />`}
       ${trail?.delayed && html`<${DelayedMessages} ...${trail.delayed} />`}
-      ${commandsOf && html`<${RecentCommands} key=${commandsOf} topic=${commandsOf} unsentNote=${trail?.message.offset > 0 && UNSENT} />`}
+      ${commandsOf && html`<${RecentCommands} key=${commandsOf} topic=${commandsOf} traced=${trail?.message} onSent=${setSent} />`}
       ${trail && (trail.message.offset > 0 || !(trail.retained || trail.delayed || trail.commands)) && html`<${Trail} ...${trail} />`}
     </section>`;
 }

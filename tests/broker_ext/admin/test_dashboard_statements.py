@@ -101,6 +101,18 @@ async def test_a_failing_handler_comes_before_an_absent_fleet(broker, tmp_path, 
         await page.shows("app is failing", ".verdict")
 
 
+@pytest.mark.parametrize("rejects", [False, True])
+async def test_last_seen_is_the_time_of_the_exception(broker, tmp_path, chromium, rejects):
+    options = {"reject_on": ValueError} if rejects else {"retry": [3600]}
+    await programs.add(broker, programs.Readings().store, **options)
+    await programs.publish(broker, *[b"bad"] * (20 if rejects else 1))
+    await programs.idle(broker)
+    for _ in range(3):
+        await programs.look(broker, 200_000)
+    async with visited(broker, tmp_path, chromium) as (page, _):
+        assert {row[2] for row in await page.rows("section:has(#problems)")} == {"10 min ago"}
+
+
 @pytest.mark.parametrize("qos", ["QoS 0", "QoS 1"])
 async def test_a_delivered_test_message_is_traced_as_delivered(broker, tmp_path, chromium, qos):
     await broker.offline_session(b"pump", b"cmd")

@@ -168,6 +168,8 @@ async def test_the_limit_on_commands_has_advice_and_a_link(broker, tmp_path, chr
     await broker.restart(max_open_command_bytes=round(broker.core.commands.table.bytes / 0.9))
     async with visited(broker, tmp_path, chromium) as (page, _):
         await page.shows("90% of max_open_command_bytes", ".verdict")
+        assert (await page.text(".verdict")).endswith("at which new ids are refused.")
+        await page.shows("Unsent commands wait mostly for 'door' (1).", ".advice")
         await page.shows("amqtt-durable docs commands", ".advice")
         await page.click("Commands", ".verdict")
         await page.lists(["a"], COMMANDS)

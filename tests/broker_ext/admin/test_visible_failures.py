@@ -315,6 +315,35 @@ async def test_withheld_messages_have_buttons_of_their_own(button, result, tmp_p
         assert [one["said"] for one in left] == ["HTTP 422"] * 2
 
 
+@pytest.mark.parametrize("button", ["Delete the former account's", "Delete all"])
+async def test_a_former_vendors_letters_are_marked_and_deleted_without_the_withheld(
+    button, tmp_path, chromium
+):
+    async with (
+        former_vendor() as broker,
+        visited(broker, tmp_path, chromium, "/#letters") as (page, _),
+    ):
+        marks = [(row[1][:8], "former account" in row[1]) for row in await page.rows(LETTERS)]
+        assert sorted(marks) == [("HTTP 422", True)] * 2 + [("withheld", False)] * 2
+        await confirm(page, button, "Delete 2 dead letters for alerts?")
+        await page.shows("Deleted 2 of 2")
+        await page.lacks("former account", LETTERS)
+        left = (await outbox.outbox_dead_letters(broker.core, queue="alerts"))["dead_letters"]
+        assert [one["is_withheld"] for one in left] == [True] * 2
+
+
+async def test_a_search_counts_its_matches_and_offers_nothing_for_none(broker, tmp_path, chromium):
+    await add_letters(broker, ["order", *["valve"] * 130])
+    async with visited(broker, tmp_path, chromium, "/#letters") as (page, _):
+        await page.fill("letters", "valve")
+        await page.shows("130 matches of 131", f"{LETTERS} h3")
+        await page.fill("letters", "nothing")
+        await page.shows("0 matches of 131", f"{LETTERS} h3")
+        await page.shows("No dead letter matches nothing.")
+        for button in "Send matching again", "Delete matching":
+            assert (await page.control(button)).get_attribute("aria-disabled") == "true"
+
+
 async def test_only_the_confirmed_matching_letters_are_deleted(broker, tmp_path, chromium):
     await add_letters(broker, ["order", *["valve"] * 501])
     async with visited(broker, tmp_path, chromium, "/#letters") as (page, _):

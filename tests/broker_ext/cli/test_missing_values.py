@@ -226,7 +226,7 @@ HARMLESS_ROUTES = {
     *("delayed", "commands", "command_show", "reply_show", "silent"),
     *("replay", "replay_progress", "replay_cancel", "user_changed", "group_backlogs"),
     *("outbox_backlog", "outbox_dead_letters", "outbox_show", "outbox_audit", "outbox_parked"),
-    "outbox_outcomes",
+    *("outbox_outcomes", "replay_preview", "publish_preview"),
     *("shards", "shard_catch_up", "cluster", "cluster_catch_up", "gap_dismiss"),
 }
 
