@@ -8,9 +8,15 @@ from broker_ext.values.commands import CommandState, CommandStatus
 _TOO_LATE: Final = "It is too late for a recall, because the device may already have the command."
 _PENDING: Final[dict[str, str]] = {
     CommandReason.SCHEDULED: "The command waits for the end of its delay.",
-    CommandReason.QUEUED: "The command waits for the device, which is offline or busy.",
+    CommandReason.QUEUED: "The command waits for the device, which is busy.",
     CommandReason.SENT: f"The command was sent, and is not acknowledged yet. {_TOO_LATE}",
 }
+_OFFLINE: Final[dict[str, str]] = {
+    CommandReason.QUEUED: "The command waits for the device, which is offline.",
+    CommandReason.NO_SUBSCRIBER: "The command waits for the device, which is offline, and has to "
+    "subscribe to the topic when it returns.",
+}
+_DISCARDED: Final = "The device has replied, but the reply was discarded at max_command_bytes."
 _CAUSES: Final[dict[str, str]] = {
     CommandReason.EXPIRED: "it expired",
     CommandReason.CANCELLED: "it was recalled",
@@ -31,13 +37,21 @@ _CAUSES: Final[dict[str, str]] = {
 } | {reason: f"the device had {obstacle.has}" for reason, obstacle in OBSTACLES.items()}
 
 
-def explained(status: CommandStatus) -> str:
-    """Return one or two sentences on what has become of a command, or what it waits for."""
+def explained(status: CommandStatus, *, is_offline: bool = False) -> str:  # noqa: PLR0911
+    """Return one or two sentences on what has become of a command, or what it waits for.
+
+    is_offline: the device has connected before, and is offline, or was when the command ended.
+    """
     reason = status.reason
     cause = _CAUSES.get(reason, reason)
+    if is_offline and reason == CommandReason.NO_SUBSCRIBER:
+        cause = f"the device was offline, and had {OBSTACLES[reason].has}"
+    if is_offline and status.state is CommandState.PENDING and reason in _OFFLINE:
+        return _OFFLINE[reason]
     match status.state:
         case CommandState.DELIVERED:
-            return f"The device has {'acknowledged it' if status.reply is None else 'replied'}."
+            done = "acknowledged it" if status.reply is None else "replied"
+            return _DISCARDED if reason else f"The device has {done}."
         case CommandState.DROPPED:
             return f"The device never got the command: {cause}."
         case CommandState.UNKNOWN if reason == CommandReason.FORGOTTEN:

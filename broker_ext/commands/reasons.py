@@ -19,6 +19,9 @@ class CommandReason(StrEnum):
     FORBIDDEN = "forbidden"
     TOO_LARGE = "too_large"
 
+    REPLY_DISCARDED = "reply_discarded"
+    """The command is delivered, but ``max_command_bytes`` had no room for its reply."""
+
     EXPIRED = "expired"
     CANCELLED = "cancelled"
     SUPERSEDED = "superseded"

@@ -27,6 +27,7 @@ class Site:
     def __init__(self, folder, monkeypatch):
         self.folder, self.authority = folder, trustme.CA()
         self.tokens, self.admin_token = folder / "attach.token", folder / "admin.token"
+        self.options = {}
         self.tokens.write_text(TOKEN)
         self.admin_token.write_text(ADMIN_TOKEN)
         self.authority.cert_pem.write_to_path(folder / "ca.pem")
@@ -49,6 +50,7 @@ class Site:
             config=config,
             durability="os",
             admin={"bind": "127.0.0.1:0", **files, **admin},
+            **self.options,
         )
         with started(self.server):
             self.url = self.server.plugin.admin_listener.url
