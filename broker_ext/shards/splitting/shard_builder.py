@@ -20,10 +20,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
+from broker_ext.access.acl_edits import ACL_EDITS, ACL_RULES
 from broker_ext.commands.finished import SECRET, TOTAL
 from broker_ext.commands.record import COMMANDS
 from broker_ext.events.presence import JOURNAL
 from broker_ext.events.reports import RESTORED_THROUGH
+from broker_ext.history.kept_backlogs import KEPT_BACKLOGS
 from broker_ext.history.missing_sessions import MISSING
 from broker_ext.retention.missing_options import REMEMBERED_OPTIONS
 from broker_ext.routing.private_copies import private_filter
@@ -256,9 +258,14 @@ class ShardBuilder:
             EPOCHS,
             FINGERPRINT_KEY,
             REMEMBERED_OPTIONS,
+            ACL_RULES,
+            ACL_EDITS,
         )
         if any(kind.has(key) for kind in for_all):
             return True
+        if KEPT_BACKLOGS.has(key):
+            row = KEPT_BACKLOGS.decode(states.read(self._source, key))
+            return row is not None and self._is_here(row[0])
         report = REPORTS.decode(states.read(self._source, key)) if REPORTS.has(key) else None
         if isinstance(report, SessionDeleted):
             return self._is_here(report.client_id)
