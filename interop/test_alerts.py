@@ -111,6 +111,7 @@ FAULTS = [
     # the next CONNECT ends tls_fails, and the reload ends fleet_denied
     Fault("FleetIsShutOut", problem("tls_fails", MINUTE_MS), 3),
     Fault("FleetIsShutOut", problem("fleet_denied"), 3),
+    Fault("AclDeniesBacklog", problem("acl_backlog"), 2),
     Fault("LoginsAreQueued", problem("login_queue", RECENT_MS), 45, short=25),
     Fault("HandlerStalled", {'handler_state{state="waiting"}': gauge()}, 6, short=4),
     Fault("HandlerLags", {"handler_lag_seconds": backlog(60, stays_ms=MINUTE_MS)}, 12, short=5),

@@ -91,6 +91,7 @@ CHECKS = {
     "bridge_version": ("HealthCheckWarns", "set version: 4"),
     "handlers": ("ProgramAbsent", "program.absent|without their program|program is stopped"),
     "acl": ("FleetIsShutOut", "fleet denied|ACL denies"),
+    "acl_backlog": ("AclDeniesBacklog", "ACL backlog|denies queued messages"),
     "access": ("HealthCheckWarns", "access file cannot be loaded"),
     "attach": ("HealthCheckWarns", "no program can attach"),
     "passwords": ("HealthCheckWarns", "2,000 password check"),
