@@ -177,17 +177,23 @@ def kill_workers(process):
 
 def overlap(site, old, step, chance):
     """Run a new version beside the old server, and return the server that remains."""
+    new = Server(site, chance.choice([one for one in VERSIONS if one != old.levels]))
+    remaining, leaving = (old, new) if step % 2 else (new, old)
+    has_run = {old}
+
+    def check():
+        """Once the remaining version's filters have begun, they collect whoever has the handler."""
+        has_run.add(site.check(old, new))
+        for level in remaining.levels if remaining in has_run else ():
+            site.publish(level)
+
     with site.streaming():
-        new = Server(site, chance.choice([one for one in VERSIONS if one != old.levels]))
-        running = [old]
         for server in (old, chance.choice([old, new]), chance.choice([old, new])):
             server.recycle_a_worker()
-            running.append(site.check(old, new))
+            check()
     if step % 3 == 0:
         site.restart_broker()  # without the stream, because a device's resend is a new message
-        running.append(site.check(old, new))
-    assert running == sorted(running, key=[old, new].index), "the filters have changed back"
-    remaining, leaving = (old, new) if step % 2 else (new, old)
+        check()
     with site.streaming():
         if step % 4 == 1:
             old.reload()  # as in gunicorn's own rollback

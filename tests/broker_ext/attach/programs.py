@@ -55,17 +55,17 @@ class Host:
 async def after(broker, seconds):
     """Return the problems of the handler ``app`` when the present condition has lasted a while."""
     await Host.of(broker).attachments.look()
-    broker.clock.advance(ms=seconds * 1000)
+    broker.clock.advance(ms=round(seconds * 1000))
     await Host.of(broker).attachments.look()
     return {one["kind"]: one["text"] for one in problems_of(broker.core, b"$inline/app")}
 
 
-async def restart(broker, *survivors):
+async def restart(broker, *survivors, logins=None):
     """Restart the broker, and return its host when the surviving programs have returned."""
     for program in survivors:
         Host.of(broker).programs.remove(program)
     await broker.restart()
-    host = Host.of(broker)
+    host = Host(broker.core, logins)
     for program in survivors:
         host.programs.append(program)
         program._connect = host.connect

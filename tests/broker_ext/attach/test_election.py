@@ -118,6 +118,15 @@ def test_a_restart_of_the_broker_does_not_promote_a_stand_in(machine):
     assert machine.start("v1") is machine.running
 
 
+@pytest.mark.parametrize("order", [list, reversed])
+def test_a_restart_of_the_broker_right_after_a_deploy_promotes_no_canary(machine, order):
+    machine.stop(machine.start("v1"))
+    deployed, _ = machine.start("v2"), machine.start("narrow")
+    machine.restart_broker(order)
+    machine.wait(100)
+    assert {one.pid for one in machine.elected[1:]} == {deployed.pid}
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("rival", "runs"), [("v1", "v1"), ("v2", "narrow")])
 def test_only_a_version_that_has_had_the_handler_displaces_a_process(

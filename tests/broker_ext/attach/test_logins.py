@@ -1,17 +1,20 @@
-"""``AttachedLogin`` asks the newest program, and admits nobody without a program."""
+"""``AttachedLogin`` asks the program that runs the handlers, and admits nobody without it."""
 
 import asyncio
+import os
+import re
 
 import pytest
 
 from broker_ext import DurableBroker
 from broker_ext.admin.errors import CannotOperate
+from broker_ext.admin.health import Health
 from broker_ext.admin.problems import problems_of
 from broker_ext.attach.frames import LoginRequest
 from broker_ext.attach.logins import QUIET_S, RemoteLogins
 from broker_ext.plugin.login_function import ASYNC_CALLS_MAX, PLAIN_CALLS_MAX, LoginCaller
 from broker_ext.wire import Connect, Reason, encode
-from tests.broker_ext.attach.programs import Host, kill
+from tests.broker_ext.attach.programs import Host, kill, restart
 from tests.support.mqtt import REFUSES
 from tests.support.waiting import until
 
@@ -127,3 +130,70 @@ async def test_waiting_for_a_program_is_no_slow_login(tmp_path, monkeypatch, cap
         assert set(await asyncio.gather(*fleet)) == {Reason.SERVER_UNAVAILABLE}
         assert not problems_of(server.plugin.broker, b"")
     assert "too slow" not in caplog.text
+
+
+class Replicas:
+    """Programs whose login function accepts the password that they were started with.
+
+    cut_off: the hosts without a database.
+    """
+
+    def __init__(self, broker):
+        self.logins, self.cut_off, self.asked = RemoteLogins(lambda _: None), set(), []
+        self.host = Host(broker.core, self.logins)
+
+    async def start(self, name, word="right", **code):
+        async def check(_user, given, _client_id):
+            self.asked.append(name)
+            if name in self.cut_off:
+                raise ConnectionError
+            return given == word
+
+        on = name, "192.0.2.1"
+        return await self.host.start(print, login=LoginCaller(check), on=on, **code)
+
+    async def ask(self, word="right"):
+        self.asked.clear()
+        return (await self.logins.ask(LoginRequest("alice", word, "lamp"))).result
+
+
+async def test_logins_follow_the_handlers(broker):
+    replicas = Replicas(broker)
+    production = await replicas.start("a")
+    await replicas.start("a", "staging", timeout=5)
+    assert (await replicas.ask(), await replicas.ask("staging")) == ("accepted", "refused")
+    await production.stop()
+    assert (await replicas.ask(), await replicas.ask("staging")) == ("refused", "accepted")
+
+
+async def test_after_a_failed_check_only_the_same_version_may_accept(broker, caplog):
+    replicas = Replicas(broker)
+    await replicas.start("a")
+    await replicas.start("laptop", "test", timeout=5)
+    await replicas.start("b", "stale")
+    assert (await replicas.ask("stale"), replicas.asked) == ("refused", ["a"])
+    replicas.cut_off.add("a")
+    assert (await replicas.ask("test"), replicas.asked) == ("failed", ["a", "b"])
+    assert await replicas.ask("stale") == "accepted"
+    assert re.search(r"fails in process \d+ on a; process \d+ on b accepts instead", caplog.text)
+
+
+async def test_health_names_the_host_whose_login_check_fails(broker, tmp_path):
+    replicas = Replicas(broker)
+    await replicas.start("web-1")
+    replicas.cut_off.add("web-1")
+    await replicas.ask()
+    broker.core.events.problems.login_check_failed(broker.clock.now_ms())
+    _, report = await Health(broker.core, tmp_path, lambda: True).ready()
+    assert f"has failed in process {os.getpid()} on web-1" in str(report["checks"])
+
+
+async def test_a_canary_that_returns_first_to_a_restarted_broker_gets_no_login(broker, monkeypatch):
+    monkeypatch.setattr("broker_ext.attach.attachments.RETURN_S", 3600)
+    replicas = Replicas(broker)
+    await replicas.start("a")
+    canary = await replicas.start("a", "staging", timeout=5)
+    host = await restart(broker, canary, logins=(logins := RemoteLogins(lambda _: None)))
+    assert not logins.has_program
+    host.attachments._all_have_returned()
+    assert logins.has_program
