@@ -43,7 +43,7 @@ async def end_offline_pauses(
         )
     kept.end(client_id, dict.fromkeys(ended, 0))  # these records have no paused subscription
     await committer.barrier()
-    parts.outcomes.on_access(client_id)
+    parts.router.commands.access_changed(client_id)
 
 
 async def _drop_backlog(
