@@ -80,6 +80,16 @@ def test_a_program_on_another_host_keeps_its_promise_through_cuts(simulate):
 
 @pytest.mark.campaign
 @pytest.mark.timeout(1800)
+@pytest.mark.promise("P27")
+@pytest.mark.parametrize(("kind", "last"), [("attached", 11), ("remote", 10)])
+def test_a_wrong_guess_of_the_election_loses_no_message(simulate, kind, last):
+    _, printed = simulate(f"1-{last}", "--kind", kind, "--having", "fleet", "--reach")
+    assert re.search(r"^0 of \d+ worlds failed", printed, re.MULTILINE), printed
+    assert re.search(r"[1-9]\d* +message returns$", printed, re.MULTILINE), printed
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(1800)
 @pytest.mark.promise("P24")
 def test_a_new_vendor_gets_no_foreign_topic(simulate):
     _, printed = simulate("1-550", "--having", "vendor", "--reach")

@@ -2,7 +2,7 @@
 
 from math import inf
 
-from tests.simulation.handlers import exemptions
+from tests.simulation.handlers import exemptions, kept_filters
 from tests.simulation.handlers.cuts import CUTS
 from tests.simulation.handlers.program import HOUR_S, MINUTE_S
 from tests.simulation.oracle.timeline import GRACE_S, first_free
@@ -104,7 +104,7 @@ def _swept(evidence, handler, calls):
             idle = first_free(handler.busy, up, GRACE_S)
             evidence.reached["swept"] += called < idle
             is_late = idle < min(called, time.next_down(up)) and not time.has_fault(up - 1, idle)
-            if is_late and not _may_end_sweep(evidence, handler, up):
+            if is_late and not any(one(evidence, handler, got, up) for one in _UNSWEPT):
                 yield handler.finding("not-swept", f"{got.key} is not tried after the start", idle)
 
 
@@ -114,7 +114,16 @@ def _may_be_trimmed(evidence, handler):
     return evidence.grants(exemptions.LETTERS_TRIMMED if may_be_deleted else None)
 
 
-def _may_end_sweep(evidence, handler, at):
+def _may_end_sweep(evidence, handler, _got, at):
     latest = ([one for one in calls if one.ended < at][-1:] for calls in handler.by_id.values())
     has_crashed = any(call.has_crashed for calls in latest for call in calls)
     return evidence.grants(exemptions.SWEEP_ENDS if has_crashed else None)
+
+
+def _may_be_set_aside(evidence, handler, got, at):
+    """Whether the process that starts at a time does not want a retry."""
+    is_unwanted = kept_filters.is_unwanted_at(evidence, handler, got.topic, at)
+    return evidence.grants(exemptions.SET_ASIDE if is_unwanted else None)
+
+
+_UNSWEPT = _may_end_sweep, _may_be_set_aside

@@ -43,6 +43,20 @@ ANSWERS_UNCOUNTED = cite(
     "tests/simulation/handlers/answers.py",
     "The common rules count only what clients have published",
 )
+SET_ASIDE = cite("retry is set aside", "deadletters", "That message, or its retry, is *set aside*")
+RETURNS_BY_TOPIC = cite(
+    "returns in the order of its topic", "deadletters", "before the newer messages of its topic"
+)
+RETRIES_ANEW = cite("retries after a return", "deadletters", "has all its retries again")
+FILTER_NOT_BEGUN = cite(
+    "filter has not begun", "broker_ext/inline/filters.py", "a new filter gets only later messages"
+)
+FILTER_ENDED = cite(
+    "filter has ended", "handlers", "stays while any process names it, and for 30 seconds more"
+)
+SUBSCRIBED_AGAIN = cite(
+    "traced after a new filter", "broker_ext/admin/trace.py", "Only current subscriptions are known"
+)
 OLDEST_SKIPPED = cite("oldest skipped", "handlers", "The rest of the backlog stays")
 LETTERS_TRIMMED = cite("dead letters lost", "handlers", "`on_loss` is called at most hourly")
 REJECTS_TRIMMED = cite("rejects deleted", "handlers", "says that you do not want the message")

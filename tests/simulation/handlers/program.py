@@ -51,9 +51,12 @@ def handlers_of(plan):
     return handlers
 
 
-def mistyped(filters):
-    """Return the filters of a release that mistypes the first filter."""
-    return [filters[0].replace("/", "x/", 1), *filters[1:]]
+def filters_of(traits, release):
+    """Return a handler's filters in a release. Only a world with a fleet has "narrow"."""
+    filters = traits["filters"]
+    if release == "mistypes":
+        return [filters[0].replace("/", "x/", 1), *filters[1:]]
+    return traits["narrow"] if release == "narrow" else filters
 
 
 class Program:
@@ -98,20 +101,21 @@ class Program:
             for key in ("reject_on", "wait_on"):
                 options[key] = tuple(EXCEPTIONS[one] for one in traits[key])
             options["on_loss"] = partial(self._on_loss, name)
-            filters = traits["filters"]
-            if self._release_of(name) == "mistypes":
-                filters = mistyped(filters)
+            filters = filters_of(traits, self._release_of(name))
             plugin.handler(name, *filters, **options)(partial(self._call, plugin, name))
 
     def _release_of(self, name):
         return "" if name == COLLECTOR else self.running
+
+    def _has_database(self):
+        return self._world.loop.time() >= self.outage_ends_s
 
     def _note(self, *fact):
         self.busy_s = self._world.loop.time()
         self._world.facts.add(*fact)
 
     async def _on_loss(self, name, lost):
-        is_up = self._world.loop.time() >= self.outage_ends_s
+        is_up = self._has_database()
         self._note(LossTold, name, lost.reason, is_up)
         if not is_up:
             raise ConnectionError(SECRET)
@@ -150,7 +154,7 @@ class Program:
             key = message.payload.decode().split()[0]
             self._note(Replayed, name, key, message.id, message.sequence)
         await asyncio.sleep(traits["call_s"] * self._chance.random())
-        if self._world.loop.time() < self.outage_ends_s:
+        if not self._has_database():
             raise ConnectionError(SECRET)
         for message in messages:
             flaws = message.payload.decode().split()[2:]
@@ -189,7 +193,7 @@ class Program:
                 del unsettled[number]
                 self._end([number], "rejected" if "unwanted" in flaws else "wrongly rejected")
                 message.reject()
-        if unsettled and name != COLLECTOR and self._world.loop.time() < self.outage_ends_s:
+        if unsettled and name != COLLECTOR and not self._has_database():
             raise ConnectionError(SECRET)
         for message in unsettled.values() if traits["output"] else ():
             key = message.payload.split()[0]

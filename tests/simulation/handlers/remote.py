@@ -79,9 +79,10 @@ class Remote(Attached):
         super().draw(plan)
         link_script.draw(plan)
 
-    def _start_program(self):
-        super()._start_program()
-        self._processes[-1].dial = lambda: self._links.connect(self.node.process)
+    def _start_process(self, release):
+        process = super()._start_process(release)
+        process.dial = lambda: self._links.connect(self.node.process)
+        return process
 
     def clock_error_s(self):
         """The last clock that has arrived may be as old as the slowest bytes, and has drifted."""
@@ -109,6 +110,7 @@ class Remote(Attached):
 
     def _admit(self, connection, *arguments):
         link = self.node.plugin._service._admit_remote(*arguments)
+        self._admitted(link, connection.program)
         link.ask = partial(self._ask_on, connection, link.ask)
         link._answer = partial(self._answer_on, connection, link._answer)
         connection.broker.spawn(self._mark_loss(connection, link))
@@ -130,13 +132,13 @@ class Remote(Attached):
         is_live = connection.has_attached and connection.program.is_alive and self.node.is_up
         if is_live and self.world.loop.time() < self._links.calm_s:
             self._facts.add(Noted, "the broker has lost the program's connection")
-            self._mark(Down, "killed")
+            self._mark_own(Down, "killed")
             self._is_cut_off = True
 
     def _mark_return(self):
         if self._is_cut_off and self.node.is_up:
             self._is_cut_off = False
-            self._mark(Up, self.node.options)
+            self._mark_own(Up, self.node.options)
 
     async def _ask_on(self, connection, ask, request, kind):
         if type(request) is not CallRequest or request.is_replay:

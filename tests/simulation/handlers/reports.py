@@ -1,8 +1,8 @@
 """Checks a handler's dead letters, `trace` and backlog against the calls of its function."""
 
-from tests.simulation.handlers import crashes, cuts, losses
+from tests.simulation.handlers import crashes, cuts, exemptions, kept_filters, losses
 from tests.simulation.handlers.calls import offset_of
-from tests.simulation.handlers.program import mistyped
+from tests.simulation.handlers.program import filters_of
 from tests.simulation.oracle.timeline import matches
 
 JITTER = 0.1
@@ -46,13 +46,15 @@ def _unwanted(evidence, handler):
         for row in answer.result["dead_letters"] if answer.status == 200 else ():
             if row["said"].startswith("FilterRemoved"):
                 evidence.reached["dead letter of a mistyped filter"] += 1
-                if not _may_be_unwanted(handler, row["topic"], answer.at):
+                if not _may_be_unwanted(evidence, handler, row["topic"], answer.at):
                     text = f"a message to {row['topic']} is a dead letter as unwanted"
                     yield handler.finding("false-dead-letter", text, answer.at)
 
 
-def _may_be_unwanted(handler, topic, before):
-    filters = mistyped(handler.traits["filters"])
+def _may_be_unwanted(evidence, handler, topic, before):
+    if "narrow" in handler.traits:
+        return kept_filters.may_have_ended(evidence, handler, topic, before)
+    filters = filters_of(handler.traits, "mistypes")
     return handler.was_mistyped(before) and not any(matches(name, topic) for name in filters)
 
 
@@ -93,9 +95,13 @@ def _true_outcomes(evidence, handler, calls, answer):
     is_final, is_dead = answer.at > time.ended - 1, answer.arguments["offset"] in handler.letters
     if any(one.meaning == "handled" for one in ended) and not (is_final and is_dead):
         yield "delivered"
-    was_unwanted = _may_be_unwanted(handler, message.topic, answer.at)
+    was_unwanted = _may_be_unwanted(evidence, handler, message.topic, answer.at)
+    was_unwanted |= kept_filters.may_be_set_aside(evidence, handler, message, answer.at)
     if (was_unwanted or any(_reasons(handler, ended))) and (is_dead or not is_final):
         yield "dead letter"
+    has_new_filter = kept_filters.may_have_new_filter(evidence, handler, message, answer.at)
+    if evidence.grants(exemptions.SUBSCRIBED_AGAIN if has_new_filter else None):
+        yield "not subscribed then"
     is_settled = handler.is_settled(calls[-1], answer.at)
     if not (is_final or (is_settled and time.by(calls[-1].ended) < answer.since)):
         yield from ("waits", "under way")

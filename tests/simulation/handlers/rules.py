@@ -4,7 +4,7 @@ from itertools import combinations, pairwise
 from math import inf
 
 from tests.simulation.facts import Called, CallEnded
-from tests.simulation.handlers import crashes, cuts, exemptions, losses
+from tests.simulation.handlers import crashes, cuts, exemptions, kept_filters, losses
 from tests.simulation.handlers.calls import offset_of
 from tests.simulation.handlers.program import COLLECTOR
 from tests.simulation.oracle import manual
@@ -108,6 +108,8 @@ def _conserved(evidence, handler):
         if not _takes(handler, message) or _exemption(evidence, message):
             continue
         calls = handler.by_key.get(message.key, [])
+        if not calls and evidence.grants(kept_filters.exemption(evidence, handler, message)):
+            continue
         if not message.qos:
             if _has_lost_qos0(evidence, handler, message, calls):
                 yield handler.finding("lost-qos0", f"never finished {message}", time.ended)
@@ -215,7 +217,11 @@ def _attempts(evidence, handler, calls):
         return
     failed = [one for one in calls if one.meaning == "failed" and not handler.may_be_forgotten(one)]
     runs = {evidence.time.next_down(one.got.at) for one in failed}
-    if len(failed) > len(handler.traits["retry"]) + len(runs):
+    message, retries = evidence.messages[first.key], len(handler.traits["retry"])
+    may_return = kept_filters.may_be_set_aside(evidence, handler, message, last.got.at)
+    if evidence.grants(exemptions.RETRIES_ANEW if may_return else None):
+        retries *= len(runs)
+    if len(failed) > retries + len(runs):
         yield handler.finding("twice", f"{first.key} has failed {len(failed)} times", last.ended)
 
 
@@ -307,6 +313,15 @@ def _is_kept_behind_retry(evidence, handler, message):
     return evidence.grants(exemptions.KEPT_BEHIND_RETRY if is_behind else None)
 
 
+def _may_return_apart(evidence, handler, earlier, later):
+    """A message that is set aside keeps its place only within its topic."""
+    called = handler.by_key[earlier.key][-1].got.at
+    may_return = earlier.topic != later.topic and any(
+        kept_filters.may_be_set_aside(evidence, handler, one, called) for one in (earlier, later)
+    )
+    return evidence.grants(exemptions.RETURNS_BY_TOPIC if may_return else None)
+
+
 def _sequence(handler, earlier, later):
     highest = max((one.got for one in handler.by_key[earlier.key]), key=lambda got: got.sequence)
     lowest = min((one.got for one in handler.by_key[later.key]), key=lambda got: got.sequence)
@@ -334,7 +349,8 @@ def _order(evidence, handler, earlier, later):
     )  # only if attached
     if evidence.grants(exemptions.CHANGED_PLACES if is_kept else None):
         return
-    if _is_kept_behind_retry(evidence, handler, earlier):
+    is_behind = _is_kept_behind_retry(evidence, handler, earlier)
+    if is_behind or _may_return_apart(evidence, handler, earlier, later):
         return
     evidence.reached["order by topic"] += not is_serial
     evidence.reached["order after a wait"] += old[0].meaning == "waits"

@@ -53,6 +53,10 @@ class HandlerScript(Script):
             clients[RECEIVER] = {"version": chance.choice([4, 5])}
             self.add(RECEIVER, "subscribe", 0, filters=[["answer/#", 2]])
         self.begin_episode()
+        self.write_moves()
+
+    def write_moves(self):
+        chance, clients = self.chance, self.plan.clients
         moves = [self.burst, self.burst, self.outage, self.outage, self.reissue, self.kick]
         moves += [self.deploy] * 4 * self.has("deploys") + [self.stop_in_call] * self.has("stops")
         moves += [self.replay] * 4 * self.has("replays")
@@ -174,14 +178,17 @@ def _draw_limit(plan):
             traits |= {"output": None, "answers": 0}
 
 
+def draw_traits(chance):
+    traits = {trait: chance.choice(values) for trait, values in TRAITS.items()}
+    return traits | ({"concurrency": 1, "by_topic": False} if traits["batch"] else {})
+
+
 def draw(plan):
     swarm.draw(plan, without=swarm.FEATURES.keys() - FEATURES)
     chance = plan.chance("handlers")
     plan.features += (name for name, share in FAULTS.items() if chance.random() < share)
     for name in ("first", "second")[: chance.choice([1, 1, 2])]:
-        traits = {trait: chance.choice(values) for trait, values in TRAITS.items()}
-        in_order = {"concurrency": 1, "by_topic": False} if traits["batch"] else {}
-        plan.handlers[name] = traits | in_order
+        plan.handlers[name] = draw_traits(chance)
     for constant, values in swarm.OF_HANDLERS.items():
         if chance.random() < 0.3:
             plan.constants[constant] = chance.choice(values)
