@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import chain
 from pkgutil import resolve_name
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -159,6 +160,10 @@ def _pass_the_earlier_ones(publish_due, waiting, topic, now_ms, last=None):
         is_command = last in waiting.commands.get(topic, ())
         waiting.discard(topic, last)
         (waiting._publish_command if is_command else waiting.publish_delayed)(last)
+
+
+def _recall_all(_, commands, device):
+    return commands._drop(device, list(chain(*commands.unsent_for(device))), "session_deleted")
 
 
 def _renew_the_deadline(add, commands, command_id, due_ms, expires_ms, **named):
@@ -350,6 +355,24 @@ MUTATIONS = {
         "broker_ext.routing.waiting.WaitingMessages.publish_due",
         _pass_the_earlier_ones,
         "overtaken",
+        "commands",
+    ),
+    "command-precedes-its-suback": Mutation(
+        "broker_ext.sessions.subscriptions.Subscriptions.subscribe",
+        lambda subscribe, subscriptions, grants, **_: subscribe(subscriptions, grants),
+        "before-suback",
+        "commands",
+    ),
+    "forget-keeps-a-waiting-command": Mutation(
+        "broker_ext.commands.service.CommandService.drop_waiting",
+        lambda *_: asyncio.sleep(0),
+        "false-status",
+        "commands",
+    ),
+    "forget-drops-a-scheduled-command": Mutation(
+        "broker_ext.commands.service.CommandService.drop_waiting",
+        _recall_all,
+        "false-status",
         "commands",
     ),
     "late-repeat-gets-a-new-deadline": Mutation(

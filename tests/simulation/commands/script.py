@@ -160,6 +160,7 @@ class CommandScript(AddedScript):
         commands = [self._send(lock) for _ in range(self.chance.choice([1, 3]))]
         if self.maybe(0.2):
             self.add("operator", "ask", name="forget", client_id=lock)
+            self._ask_all(commands)
         elif self.maybe(0.6):
             self.fault()
         self._follow_up(self.chance.choice(commands))
