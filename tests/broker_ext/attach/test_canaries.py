@@ -7,6 +7,7 @@ import pytest
 
 from broker_ext.admin.event_text import sentence
 from broker_ext.admin.handlers import running_handlers
+from broker_ext.admin.metrics import exposition
 from broker_ext.attach.kept_filters import DEPLOY_S
 from broker_ext.attach.link import SILENCE_S
 from broker_ext.inline.bursts import BURST_LETTERS
@@ -188,6 +189,8 @@ async def test_a_removed_filter_ends_quietly_and_its_end_is_an_event(broker, hos
     assert f"'m/#' of the handler 'app' has ended: process {PID} on web" in caplog.text
     status = await look(broker)
     assert (has_filter(broker), status.state, status.dead_letters) == (False, "working", 0)
+    metrics = (await exposition(broker.core, "", {}))[0].decode()
+    assert set(re.findall(r"(?m)^\w+_dead_total\S* (\S+)", metrics)) == {"0.0"}
 
 
 @pytest.mark.parametrize(
@@ -210,6 +213,23 @@ async def test_a_mistyped_narrower_filter_is_reported_until_its_backlog_returns(
     await runs(broker, await host.start(readings.store, filters=["s/1"]))
     await look(broker)
     assert (readings.stored, problems(broker)) == (list(range(queued)), {})
+
+
+async def test_a_mistyped_replacement_is_reported_and_keeps_the_old_filter(broker, host):
+    readings = Readings()
+    typo = await narrow_canary(broker, readings, ["s/#", "n/#"])
+    for number in 1, 2:
+        await publish(broker, number, topic=b"m/1")
+        await idle(broker)
+        assert "['n/#'] have matched no message" in problems(broker)["handler_rejects"]
+        await after(broker, DEPLOY_S + 1)
+        session_filters = broker.core.inline.open[CLIENT_ID]._peer.filters
+        await until(lambda change=session_filters: not change._kept)
+    await typo.stop()
+    await runs(broker, await host.start(readings.store, filters=BOTH))
+    (letter,) = await dead_letters(broker)
+    assert (readings.stored, letter.message.payload) == ([1], b"2")
+    assert "reissue" in problems(broker)["handler_fails"]
 
 
 async def test_a_narrower_filter_that_has_matched_is_not_suspected(broker, host):

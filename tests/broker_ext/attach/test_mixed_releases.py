@@ -1,7 +1,6 @@
 """The released source of 3.3.0 and this source attach to each other, as real processes."""
 
 import os
-import signal
 import sys
 from contextlib import ExitStack, suppress
 
@@ -85,7 +84,7 @@ class Site:
 
 
 def stop(process):
-    process.send_signal(signal.SIGTERM)
+    process.terminate()
     assert process.wait(PATIENCE_S) == 0
 
 
@@ -113,19 +112,24 @@ def test_released_programs_pass_an_upgrade_and_a_downgrade_of_their_broker(site,
     wait_until(lambda: {canary.pid, production.pid} <= set(site.pids()), timeout_s=PATIENCE_S)
     stop(canary)
     wait_until(lambda: site.pids() == [production.pid], timeout_s=PATIENCE_S)
-    canary = site.start(released, "canary", "", "s/#")
+    site.publish("s/1", 0)
+    assert site.stored_by(0) == "production"  # so its filters have begun
     site.publish("m/1", 2)
     assert site.stored_by(2) == "production"
-    stop(production)
-    site.publish("m/1", 3)
-    production = site.start(released, "restarted", site.url, "s/#", "m/#")
-    assert site.stored_by(3) == "restarted"
-    stop(production)
-    stop(broker)
-    site.serve(released)  # with a kept filter, and the election's state
+    canary = site.start(released, "canary", "", "s/#")
+    production.terminate()  # its filters stay only for a while, so do not wait for its exit
     wait_until(lambda: site.pids() == [canary.pid], timeout_s=PATIENCE_S)
+    site.publish("m/1", 3)
     site.publish("s/1", 4)
     assert site.stored_by(4) == "canary"
+    last = site.start(released, "last", site.url, "m/#")
+    stop(canary)
+    assert site.stored_by(3) == "last"
+    stop(broker)
+    site.serve(released)  # with a kept filter, and the election's state
+    wait_until(lambda: site.pids() == [last.pid], timeout_s=PATIENCE_S)
+    site.publish("m/1", 5)
+    assert site.stored_by(5) == "last"
 
 
 def test_programs_of_this_source_are_deployed_at_a_released_broker(site, released):
@@ -137,6 +141,6 @@ def test_programs_of_this_source_are_deployed_at_a_released_broker(site, release
     new = site.start(ROOT, "new", site.url, "s/#", "m/#")
     stop(first)
     wait_until(lambda: site.pids() == [new.pid], timeout_s=PATIENCE_S)  # the broker bars `second`
-    site.publish("m/1", 2)
+    site.publish("s/1", 2)
     assert site.stored_by(2) == "new"
     stop(second)

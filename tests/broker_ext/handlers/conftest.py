@@ -33,3 +33,5 @@ def pytest_generate_tests(metafunc):
 @pytest.fixture(autouse=True)
 def mode(request, monkeypatch):
     monkeypatch.setattr(Mode, "is_attached", getattr(request, "param", "") == "attached")
+    # Both modes then end a removed filter alike. attach/test_canaries.py tests the time before.
+    monkeypatch.setattr("broker_ext.attach.kept_filters.DEPLOY_S", 0)
