@@ -36,7 +36,9 @@ async def test_a_program_follows_the_owner_and_is_told_what_a_cluster_refuses(tr
         await DurableBroker(a.data, attach=True).__aenter__()
     program = DurableBroker(attach=urls)
     program.handler("app", "s/#")(lambda message: got.append(message.payload))
-    async with program:
+    canary = DurableBroker(attach=urls)
+    canary.handler("app", "s/2")(print)
+    async with program, canary:
         await program.publish("s/1", "before")
         await program.send("door", "open", id="a", expiry="1h")
         await a.stop(SIGKILL)

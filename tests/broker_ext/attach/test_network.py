@@ -182,7 +182,7 @@ def test_a_forwarded_address_is_shown_before_the_address_of_the_proxy(site, capl
     forwarded = {"X-Forwarded-For": "<b>, ::ffff:192.0.2.7"}
     with site.serving(), site.websocket(**forwarded) as program:
         program.send(frames.encode_frame(1, frames.AttachRequest(7, 0, False, [offer], 0)))
-        expected = "process 7 on web runs the handler 'app' from 192.0.2.7 via 127.0.0.1\n"
+        expected = "process 7 on web runs the handler 'app' from 192.0.2.7 via 127.0.0.1, "
         wait_until(lambda: expected in caplog.text)
 
 
