@@ -1,6 +1,5 @@
 """Restrictions on clients whose credentials are valid: denied users, and permitted client ids."""
 
-import asyncio
 import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,6 +9,7 @@ from typing import Final
 
 from broker_ext.access.acl_doubts import AS_WRITTEN, CONFIRMATION, QUOTE
 from broker_ext.config.text_files import describe_faults, read_lines
+from storage.system.threads import in_thread
 
 log = logging.getLogger("amqtt_durable.access")
 
@@ -43,7 +43,7 @@ class DeniedUsersFile:
     async def reload(self) -> None:
         """Reload the file. Raises ValueError, and then the previous list stays in force."""
         try:
-            users = await asyncio.to_thread(read_denied_users, self._file)
+            users = await in_thread(read_denied_users, self._file)
         except ValueError as error:
             raise ValueError(f"{error}; the previous list of denied users stays in force") from None
         matched = self.users.keys() - self.unmatched

@@ -8,6 +8,7 @@ import asyncio
 import secrets
 import threading
 from collections.abc import Iterable
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Self
 
@@ -18,6 +19,7 @@ from broker_ext.client.connection import POLL_S, check_callback_api, keepalive_s
 from broker_ext.client.follower_protocol import FollowerProtocol
 from broker_ext.client.message import Message, Position
 from broker_ext.system.sockets import is_proactor, wait_in_thread
+from broker_ext.system.thread_pool import pool
 from broker_ext.values.amounts import Duration
 from broker_ext.wire import valid_filter
 
@@ -120,7 +122,7 @@ class AsyncFollower(_BaseFollower):
     ``asyncio.timeout``, loses no message, and the iteration may go on afterwards.
     """
 
-    _connecting: asyncio.Future[None] | None = None
+    _connecting: Future[None] | None = None
     """paho's connect blocks, so it runs in a thread, which a cancellation does not stop."""
 
     async def __aenter__(self) -> Self:
@@ -158,7 +160,7 @@ class AsyncFollower(_BaseFollower):
         """Connect, or handle one packet. Raises Refused."""
         connection = self._connection
         if self._connecting is not None:
-            await asyncio.wait([self._connecting], timeout=POLL_S)
+            await asyncio.wait([asyncio.wrap_future(self._connecting)], timeout=POLL_S)
             if self._connecting.done():
                 finished, self._connecting = self._connecting, None
                 finished.result()
@@ -174,7 +176,7 @@ class AsyncFollower(_BaseFollower):
         elif pause_s := connection.pause_s():
             await asyncio.sleep(min(pause_s, POLL_S))
         else:
-            self._connecting = asyncio.get_running_loop().run_in_executor(None, connection.connect)
+            self._connecting = pool().submit(connection.connect)
 
     async def _wait(self) -> bool:
         """Wait up to POLL_S for the socket, and return whether it is readable."""

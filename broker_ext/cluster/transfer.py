@@ -22,6 +22,7 @@ from storage.log import snapshot
 from storage.log.heartbeats import Heartbeat
 from storage.maintenance.files import Kind, database_file, files_in, kind_in
 from storage.system.tasks import Tasks
+from storage.system.threads import in_thread
 
 CHUNK_BYTES: Final = 256 << 10
 SILENT_S: Final = 10.0
@@ -67,7 +68,7 @@ class SnapshotSender:
                     offer = _Offer(kind_in(self._data), manifest.bytes, manifest.sha256)
                     await _write(writer, msgspec.json.encode(offer) + b"\n")
                     with file.open("rb") as reading:
-                        while chunk := await asyncio.to_thread(reading.read, CHUNK_BYTES):
+                        while chunk := await in_thread(reading.read, CHUNK_BYTES):
                             await _write(writer, chunk)
         except StoreError as error:
             await _write(writer, msgspec.json.encode(_Offer(refusal=str(error))) + b"\n")
@@ -100,7 +101,7 @@ async def fetch(disk: DurableStore, owner: Heartbeat) -> None:
             log.info("fetching a snapshot of %d bytes from node %s", offer.size, owner.node)
             await _receive(reader, database_file(folder, offer.kind), offer.size)
             await disk.close()
-            await asyncio.to_thread(snapshot.install, folder, offer.sha256, data, kind)
+            await in_thread(snapshot.install, folder, offer.sha256, data, kind)
     except (OSError, EOFError, msgspec.DecodeError, StoreError) as error:
         why = str(error) or "no answer"
         raise StoreUnavailable(f"no snapshot from node {owner.node}: {why}") from error
@@ -120,4 +121,4 @@ async def _receive(reader: asyncio.StreamReader, file: Path, size: int) -> None:
     with os.fdopen(open_own(file), "wb") as writing:
         for begin in range(0, size, CHUNK_BYTES):
             chunk = await _with_timeout(reader.readexactly(min(CHUNK_BYTES, size - begin)))
-            await asyncio.to_thread(writing.write, chunk)
+            await in_thread(writing.write, chunk)

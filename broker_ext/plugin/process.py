@@ -136,8 +136,8 @@ def on_failed_start(amqtt_broker: Any, call: Callable[[], None]) -> None:
 def outlive_main_thread() -> None:
     """Keep the event loop's default executor working after the host's main thread has returned.
 
-    Reloads, host name lookups and the dashboard need that executor. A loop in the main thread is
-    left alone.
+    Handlers, other plugins and the name lookups of libraries need that executor. A loop in the main
+    thread is left alone.
     """
     loop: Any = asyncio.get_running_loop()
     if is_main_thread() or not hasattr(loop, "_default_executor"):  # uvloop hides its executor

@@ -33,6 +33,7 @@ from storage.disk.space import DiskSpace
 from storage.disk.support import DEFAULT_PAGE_BYTES, PAGE_SIZES
 from storage.system.files import sqlite_uri
 from storage.system.paths import matching
+from storage.system.threads import in_thread
 
 _PAGE_SIZE_FIELD: Final = slice(16, 18)
 """Where the file's header has the page size, as a big-endian number."""
@@ -75,8 +76,7 @@ async def convert(file: Path, page_bytes: int) -> None:
     """
     is_cancelled = Event()
     log.info("converting %s to pages of %d bytes", file, page_bytes)
-    loop = asyncio.get_running_loop()
-    working = loop.run_in_executor(None, _convert, file, page_bytes, is_cancelled)
+    working = in_thread(_convert, file, page_bytes, is_cancelled)
     try:
         await asyncio.shield(working)
     except asyncio.CancelledError:

@@ -1,4 +1,6 @@
-"""A thread pool that still works after the main thread has returned.
+"""Threads that still work after the main thread has returned, and wait behind no other code.
+
+asyncio's default executor is left to the host program, whose own jobs may fill it for minutes.
 
 Python shuts down every ``ThreadPoolExecutor`` when the main thread returns, and even refuses to
 import the class from then on. A program may leave the broker running in another thread, though.
@@ -6,6 +8,7 @@ import the class from then on. A program may leave the broker running in another
 
 import asyncio
 import concurrent.futures
+import socket
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
@@ -18,16 +21,28 @@ def is_main_thread() -> bool:
     return current_thread() is main_thread()
 
 
+def in_thread[T, *Ts](call: Callable[[*Ts], T], *arguments: *Ts) -> asyncio.Future[T]:
+    """Make an occasional blocking call in a new thread, for which the process's exit waits."""
+    threads = _NewThreads("amqtt-durable-call", is_daemon=False)
+    return asyncio.get_running_loop().run_in_executor(threads, call, *arguments)
+
+
 def in_daemon_thread[T](call: Callable[[], T], name: str) -> asyncio.Future[T]:
     """Make a call that may hang for good, in a thread that does not keep the process alive."""
-    return asyncio.get_running_loop().run_in_executor(_DaemonThreads(name), call)
+    return asyncio.get_running_loop().run_in_executor(_NewThreads(name, is_daemon=True), call)
 
 
-class _DaemonThreads(Executor):
+def look_up(host: str, port: int, **options: int) -> asyncio.Future[list[Any]]:
+    """Like the event loop's ``getaddrinfo``."""
+    return in_daemon_thread(partial(socket.getaddrinfo, host, port, **options), "amqtt-durable-dns")
+
+
+class _NewThreads(Executor):
     """Starts a thread for each call."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, *, is_daemon: bool) -> None:
         self._name = name
+        self._is_daemon = is_daemon
 
     def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         future: Future[T] = Future()
@@ -39,7 +54,7 @@ class _DaemonThreads(Executor):
             except BaseException as error:  # noqa: BLE001 - the future passes it to the caller
                 future.set_exception(error)
 
-        Thread(target=run, name=self._name, daemon=True).start()
+        Thread(target=run, name=self._name, daemon=self._is_daemon).start()
         return future
 
 

@@ -41,6 +41,7 @@ from storage.maintenance.inspect import read_sidecar
 from storage.rows.meta import FORMAT, Identity
 from storage.system.files import rename
 from storage.system.paths import exists
+from storage.system.threads import in_thread
 from storage.upgrade.convert import convert, open_old
 from storage.upgrade.layouts import OldStore
 
@@ -66,7 +67,7 @@ async def upgrade_store(store: DurableStore) -> None:
     def work() -> None:
         upgrade(store.directory, keyring=store.keyring, seal_topics=store.seal_topics, step=step)
 
-    working = asyncio.get_running_loop().run_in_executor(None, work)
+    working = in_thread(work)
     try:
         await asyncio.shield(working)
     except asyncio.CancelledError:

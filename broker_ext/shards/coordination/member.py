@@ -11,6 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from broker_ext.access.client_tls import client_context
 from broker_ext.cluster.node import login_of
 from broker_ext.config.settings import Settings
 from broker_ext.shards.coordination.disk_share import fit_limit, log_directory
@@ -49,7 +50,8 @@ def _connect(settings: Settings, index: int) -> SharedStream:
         return SharedStream(cluster.servers, login_of(cluster), SharedSubjects(name), index, disk)
     if not settings.shards.servers:
         raise StoreUnusable(f"shard {index}", "it has no NATS server; `serve` gives it one")
-    return SharedStream(settings.shards.servers, Login(), SharedSubjects("0"), index, disk)
+    login = Login(make_tls=client_context)
+    return SharedStream(settings.shards.servers, login, SharedSubjects("0"), index, disk)
 
 
 class LogMember:

@@ -56,6 +56,6 @@ def test_for_a_bridge_or_a_webhook():
 
 
 def test_for_nats():
-    login = Login(cert_file=Path("weak.crt"), key_file=Path("weak.key"))
+    login = Login(cert_file=Path("weak.crt"), key_file=Path("weak.key"), make_tls=client_context)
     with pytest.raises(StoreUnusable, match=r"KEY_TOO_SMALL|MD_TOO_WEAK"):
         login.options("tls://127.0.0.1:4222")

@@ -3,8 +3,7 @@
 import asyncio
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing
 
 import pytest
 
@@ -18,6 +17,7 @@ from tests.broker_ext.attach.network import started
 from tests.broker_ext.attach.programs import Host
 from tests.broker_ext.attach.relay import Relay, end
 from tests.broker_ext.inline.programs import Readings, publish
+from tests.support.executor import full_default_executor
 from tests.support.waiting import until, wait_until
 
 pytestmark = [pytest.mark.unix_socket, pytest.mark.thorough]
@@ -41,17 +41,6 @@ def door(site, relay):  # noqa: ARG001 - the broker must run
 
     site.server._in_broker_loop(subscribe())
     return got
-
-
-@contextmanager
-def full_default_executor():
-    loop, done = asyncio.get_running_loop(), threading.Event()
-    loop.set_default_executor(ThreadPoolExecutor(1))
-    loop.run_in_executor(None, done.wait)
-    try:
-        yield
-    finally:
-        done.set()
 
 
 @pytest.mark.main_path

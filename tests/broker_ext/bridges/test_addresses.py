@@ -1,6 +1,5 @@
 """A bridge tries each IP address of its remote broker's name."""
 
-import asyncio
 import socket
 
 import pytest
@@ -17,11 +16,11 @@ async def resolve_to(monkeypatch):
     monkeypatch.setattr(dialler, "NEXT_ADDRESS_S", 0.02)
 
     def resolve_to(*ports):
-        async def getaddrinfo(*_, **__):
+        def getaddrinfo(*_, **__):
             kind = socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, ""
             return [(*kind, ("127.0.0.1", port)) for port in ports]
 
-        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", getaddrinfo)
+        monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
 
     return resolve_to
 

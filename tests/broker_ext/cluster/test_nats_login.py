@@ -4,6 +4,7 @@ import asyncio
 import json
 from base64 import b32encode, urlsafe_b64encode
 from binascii import crc_hqx
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,6 +14,7 @@ from nats.aio.client import Client
 from nats.js.errors import APIError
 from nats.js.manager import JetStreamManager
 
+from broker_ext.access.client_tls import client_context
 from storage.api.errors import StoreUnusable
 from storage.log import jetstream, servers
 from storage.log.jetstream import connect
@@ -89,16 +91,17 @@ async def test_a_node_logs_in_with_credentials_over_tls(tmp_path: Path) -> None:
         return file
 
     async with server(tmp_path, config) as port:
-        where, ca_file = [f"tls://localhost:{port}"], Path(certificate.certfile)
+        log_in = partial(connect, [f"tls://localhost:{port}"], make_tls=client_context)
+        ca_file = Path(certificate.certfile)
         good, bad = credentials("good", user.seed), credentials("bad", Nkey(USER).seed)
-        await logs(await connect(where, credentials=good, ca_file=ca_file))
+        await logs(await log_in(credentials=good, ca_file=ca_file))
         with pytest.raises(StoreUnusable, match="refuses this node"):
-            await connect(where, credentials=bad, ca_file=ca_file)
+            await log_in(credentials=bad, ca_file=ca_file)
         with pytest.raises(StoreUnusable, match="certificate verify failed"):
-            await connect(where, credentials=good)
+            await log_in(credentials=good)
         for file in (ca_file, tmp_path / "missing"):
             with pytest.raises(StoreUnusable, match=f"{file.name}.* cannot be read") as refusal:
-                await connect(where, credentials=file, ca_file=ca_file)
+                await log_in(credentials=file, ca_file=ca_file)
             assert "BEGIN" not in str(refusal.value)
 
 
