@@ -15,10 +15,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from storage.api.errors import StoreUnusable
 
 
-def _default_tls(*, ca_file: str) -> ssl.SSLContext:
-    return ssl.create_default_context(cafile=ca_file or None)
-
-
 @dataclass(frozen=True, slots=True)
 class Login:
     """The credentials and TLS settings for connections to NATS.
@@ -31,6 +27,7 @@ class Login:
     key_file: the key of the client certificate.
     handshake_first: the servers expect the TLS handshake before they send INFO.
     make_tls: creates a context that trusts its argument ``ca_file``, or the system's CAs for "".
+        A connection with TLS requires this function.
     loaded: the ``options`` in use. The connections fill this if it is empty, and at each reload.
     """
 
@@ -39,7 +36,7 @@ class Login:
     cert_file: Path | None = None
     key_file: Path | None = None
     handshake_first: bool = False
-    make_tls: Callable[..., ssl.SSLContext] = _default_tls
+    make_tls: Callable[..., ssl.SSLContext] | None = None
     loaded: dict[str, Any] = field(default_factory=dict, repr=False, compare=False)
 
     def options(self, server: str) -> dict[str, Any]:
@@ -58,6 +55,7 @@ class Login:
             with _reading(self.credentials, "NATS credentials"):
                 options |= _credentials(self.credentials)
         if self.ca_file or self.cert_file or address.scheme == "tls":
+            assert self.make_tls is not None
             with _reading(self.ca_file, "a CA certificate in PEM"):
                 tls = options["tls"] = self.make_tls(ca_file=str(self.ca_file or ""))
             if self.cert_file is not None:
