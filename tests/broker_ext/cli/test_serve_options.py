@@ -12,6 +12,7 @@ import pytest
 
 from broker_ext.cli.configuration import CannotServe, read_yaml, reserved_ports, serving_config
 from broker_ext.cli.log_output import LogWriter, set_up_logging
+from broker_ext.config.settings import CONFIG_FILE
 from broker_ext.config.validation import BindAddress, parse_bind
 from broker_ext.hosting.configuration import ANONYMOUS, PLUGIN, bound
 from broker_ext.hosting.start import root_cause
@@ -82,7 +83,7 @@ def test_without_a_file_any_user_is_accepted_on_loopback(
         "listeners": {"default": {"type": "tcp", "bind": "127.0.0.1:1883"}},
         "plugins": {
             ANONYMOUS: {},
-            PLUGIN: {"data": str(tmp_path / "amqtt-durable-data"), "admin": True},
+            PLUGIN: {"data": str(tmp_path / "amqtt-durable-data"), "admin": True, CONFIG_FILE: ""},
         },
     }
 

@@ -181,6 +181,7 @@ async def test_a_backup_that_is_of_another_shard_or_broker_is_refused(tmp_path, 
         return await command("restore", source, "--data", target, "--force", code=1)
 
     await command("backup", "--data", data / "shard-0", tmp_path / "first")
+    await command("new-generation", "--data", tmp_path / "single")
     await command("backup", "--data", tmp_path / "single", tmp_path / "plain")
     await command("split", "--data", tmp_path / "single", "--shards", 2, tmp_path / "other")
     before = files_of(data)
@@ -272,6 +273,7 @@ async def test_check_continues_after_a_shard_without_a_store(data):
 
 async def test_migrate_converts_the_remaining_shards_in_place(tmp_path, data):
     kinds = "--from", "sqlite", "--to", "lmdb"
+    await command("new-generation", "--data", tmp_path / "single")
     for source, target in ((data, tmp_path / "new"), (tmp_path / "single", data)):
         arguments = "migrate", *kinds, "--data", source, "--to-data", target
         assert "it holds 2 shards" in await command(*arguments, code=1)

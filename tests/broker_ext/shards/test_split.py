@@ -12,6 +12,7 @@ from itertools import count
 
 import pytest
 
+from broker_ext.commands.service import LINEAGE
 from broker_ext.events.reports import RESTORED_THROUGH
 from broker_ext.history.missing_sessions import MISSING
 from broker_ext.history.outdated import clear_outdated
@@ -429,7 +430,7 @@ async def test_new_shards_drop_the_old_log_position_and_keep_unsent_events_once(
     await two_shards(old, 7, 7)
     await command("check", "--data", old)
     await split(old, 4, new)
-    rows, unrelated = [], (MISSING.prefix, APPLIED_EXPIRY.prefix, EPOCHS.prefix)
+    rows, unrelated = [], (MISSING.prefix, APPLIED_EXPIRY.prefix, EPOCHS.prefix, LINEAGE.prefix)
     for index in range(4):
         async with opened(new / f"shard-{index}") as (_, found):
             rows.append(tuple(key for key in found.states if not key.startswith(unrelated)))

@@ -201,7 +201,8 @@ async def test_a_purge_deletes_what_is_old_enough_of_one_sink_or_all(
             await wait_for_dead_letters(broker, 1)
             await drained(broker)
             keep: dict[str, Any] = {"done_kept_ms": 1000, "dead_kept_ms": 1000}
-            assert await ask(broker, "outbox_purge", **keep) == {"messages": 0, "more": False}
+            purged = await ask(broker, "outbox_purge", **keep)
+            assert (purged["messages"], purged["more"], purged["withholding"]) == (0, False, [])
             broker.clock.advance(ms=1001)
             purged = await ask(
                 broker, "outbox_purge", queue="alerts", **keep | {"dead_kept_ms": 2000}
