@@ -45,6 +45,7 @@ ARGUMENTS = {
     "forget": {"client_id": "offline"},
     "user_add": {"user": "carol"},
     "user_change": {"user": "alice"},
+    "user_changed": {"user": "alice"},
     "user_delete": {"user": "bob"},
     "outbox_dead_letters": {"queue": "erp"},
     "outbox_show": {"message_id": 1, "payload": True},
