@@ -46,7 +46,7 @@ def broker(monkeypatch):
         yield broker
 
 
-def wake(broker, on_message, recv_timeout=20):
+def wake(broker, on_message, recv_timeout=20, *, is_clean=False):
     client = minimqtt.MQTT(
         broker=broker.host,
         port=broker.port,
@@ -55,6 +55,9 @@ def wake(broker, on_message, recv_timeout=20):
         is_ssl=False,
         recv_timeout=recv_timeout,
     )
+    if is_clean:
+        connect = client.connect
+        client.connect = lambda **_: connect(clean_session=True)
     try:
         made_by("sleeping", "wake")(client, on_message, "21.5")
     finally:
@@ -77,6 +80,17 @@ def test_each_wake_gets_its_command_and_the_retained_flag(broker, flag):
         wake(broker, lambda _client, _topic, payload: received.append(payload))
         assert received == [f"command {number}", *flag]
         received.clear()
+
+
+def test_a_clean_session_gets_the_commands_of_send_in_the_same_wake(broker):
+    received = []
+    wake(broker, lambda *_: None, is_clean=True)
+    wait_until(lambda: not broker.clients())
+    for name in "ab":
+        broker.send("device-7", name, id=name, topic=COMMANDS, expiry="1h")
+    wake(broker, lambda _client, _topic, payload: received.append(payload), is_clean=True)
+    assert received == ["a", "b"]
+    wait_until(lambda: str(broker.status("b")) == "delivered")
 
 
 @pytest.mark.linux("TCP_QUICKACK")
