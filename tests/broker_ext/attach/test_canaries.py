@@ -187,6 +187,7 @@ async def test_a_removed_filter_ends_quietly_and_its_end_is_an_event(broker, hos
     (text,) = await until(lambda: events(broker, "filter_ended"))
     assert text == f"Process {PID} on web from 192.0.2.1 has ended the filter m/# of handler app."
     assert f"'m/#' of the handler 'app' has ended: process {PID} on web" in caplog.text
+    assert "['m/#']: for now, their messages are set aside" in caplog.text
     status = await look(broker)
     assert (has_filter(broker), status.state, status.dead_letters) == (False, "working", 0)
     metrics = (await exposition(broker.core, "", {}))[0].decode()

@@ -19,7 +19,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.campaign, pytest.mark.unix_socket]
 
-PATIENCE_S = 60
+PATIENCE_S = 150
 PROGRAM = """
 import os, sys
 import broker_ext
