@@ -33,7 +33,7 @@ function Download({ topic, load }) {
     setTimeout(() => URL.revokeObjectURL(href), SAVING_MS);
     setProgress("");
   };
-  return html`<menu><span role="status" class="soft">${progress}</span><button onClick=${() => save().catch((error) => setProgress(error.message))}>Download</button></menu>`;
+  return html`<p class="download"><button onClick=${() => save().catch((error) => setProgress(error.message))}>Download</button> <span role="status" class="soft">${progress}</span></p>`;
 }
 
 /** loadWhole: See Download. It is missing if the broker does not keep the message. */
@@ -41,11 +41,12 @@ function Content({ topic, qos, bytes: loaded, payload_bytes = 0, loadWhole }) {
   const bytes = loaded.subarray(0, SHOWN_BYTES);
   const isCut = bytes.length < payload_bytes;
   const { isBinary, text } = readable(bytes, isCut);
+  const load = loaded.length === payload_bytes ? () => loaded : loadWhole;
   return html`
     <p class="brief"><strong>${topic}</strong></p>
     <p class="soft">${qos !== undefined && `QoS ${qos}, `}${size(payload_bytes)}, ${isBinary ? "binary, in hexadecimal" : "UTF-8"}${isCut && `; the first ${size(bytes.length)} are shown`}</p>
-    <pre>${text}</pre>
-    ${isCut && (loadWhole || loaded.length === payload_bytes) && html`<${Download} topic=${topic} load=${loaded.length === payload_bytes ? () => loaded : loadWhole} />`}`;
+    ${isCut && load && html`<${Download} topic=${topic} load=${load} />`}
+    <pre>${text}</pre>`;
 }
 
 export const Head = ({ title = "Payload" }) => html`<form method="dialog" class="head"><h2>${title}</h2><button class="plain" aria-label="Close">×</button></form>`;

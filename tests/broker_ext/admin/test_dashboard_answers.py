@@ -212,7 +212,9 @@ async def test_an_open_trace_notices_that_the_waiting_command_is_sent(
     async with visited(broker, tmp_path, chromium, "/#message/cmd%2Fdoor") as (page, _):
         await page.shows("The newest command has not been published.", TRACE)
         older = await page.text(f"{TRACE} .traced")
-        await broker.subscriber(b"door", b"cmd/door", clean=clean)
+        door = await broker.connect(b"door", clean=clean)
+        if clean:
+            await door.subscribe(b"cmd/door")
         await page.shows("a pending\n\nThe command was sent", TRACE)
         if clean:  # the history does not get the command
             await page.shows("was published later. The outcomes below concern another", TRACE)

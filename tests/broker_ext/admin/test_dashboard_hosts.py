@@ -47,7 +47,10 @@ def test_a_handler_names_its_host_and_a_replay_if_the_history_has_its_messages(
 async def test_the_preview_of_a_replay_follows_the_history(broker):
     await broker.restart(retain_for_s=60, history_filters=("#",))
     await add(broker, lambda _: None)
-    publisher, since_ms = await broker.connect(clean=True), broker.clock.now_ms()
+    publisher = await broker.connect(clean=True)
+    await publisher.deliver(b"s/1", b"only a message proves since when the history is complete")
+    broker.clock.advance(ms=1000)
+    since_ms = broker.clock.now_ms()
     await publisher.deliver(b"s/1", b"old")
     broker.clock.advance(ms=50_000)
     await publisher.deliver(b"s/1", b"new")
