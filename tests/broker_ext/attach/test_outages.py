@@ -18,6 +18,7 @@ from tests.broker_ext.attach.programs import Host
 from tests.broker_ext.attach.relay import Relay, end
 from tests.broker_ext.inline.programs import Readings, publish
 from tests.support.executor import full_default_executor
+from tests.support.ports import free_port
 from tests.support.waiting import until, wait_until
 
 pytestmark = [pytest.mark.unix_socket, pytest.mark.thorough]
@@ -91,27 +92,34 @@ def test_calls_without_a_start_keep_their_connection_and_their_order(relay, door
     assert (list(map(int, door)), len(relay.ends)) == (list(range(100)), 2)
 
 
-def test_a_connection_ends_with_its_event_loop(relay, site):
+@pytest.mark.parametrize("place", ["local", "remote"])
+def test_a_kept_connection_ends_with_its_event_loop_or_when_it_is_idle(site, monkeypatch, place):
+    async def call(is_idle):
+        await program.publish("t")
+        await until(lambda: len(connections) == (0 if is_idle else 1))
+
+    with site.serving():
+        program = DurableBroker(site.folder / "data", attach=place == "local" or site.url)
+        connections = site.server.plugin._service._programs._programs
+        asyncio.run(call(is_idle=False))
+        wait_until(lambda: not connections)
+        monkeypatch.setattr("broker_ext.attach.waits.KEEP_S", 0.01)
+        asyncio.run(call(is_idle=True))
+
+
+@pytest.mark.parametrize("place", ["local", "remote"])
+def test_a_loop_that_runs_only_during_calls_outlasts_a_restart(site, place):
+    """As in the worker of a task queue. The ended connection must leave no call in doubt."""
+
     async def call():
         await program.publish("t")
 
-    program = DurableBroker(attach=relay.url)
-    for _ in range(3):
-        asyncio.run(call())
-    wait_until(lambda: not site.server.plugin._service._programs._programs)
-
-
-def test_a_loop_that_runs_only_during_calls_notices_an_ended_connection(relay):
-    """As in the worker of a task queue. Otherwise the next call would be in doubt."""
-
-    async def call():
-        await program.publish("t")
-
-    program = DurableBroker(attach=relay.url)
+    bind = f"127.0.0.1:{free_port()}"
+    program = DurableBroker(site.folder / "data", attach=place == "local" or f"http://{bind}")
     with closing(asyncio.Runner()) as runner:
-        runner.run(call())
-        relay.cut()
-        runner.run(call())
+        for _ in range(2):
+            with site.serving(bind=bind):
+                runner.run(call())
 
 
 async def test_a_cancelled_call_takes_no_other_call_with_it(relay, door):
