@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from broker_ext.shards.log.writer import SPACING_S
-from interop.bench import parked
+from interop.bench import acl_edits, parked
 from interop.bench.databases.programs import APPLICATIONS
 from interop.bench.shards.costs import RECORDS_PER_S
 from interop.bench.stacks import Stack
@@ -253,6 +253,10 @@ def test_the_benchmark_of_stuck_subscribers_sees_their_queues():
     *_, (name, added_mib, _) = rows_of(subprocess.check_output(command, cwd=ROOT, text=True))
     assert name == "100 kB to each"
     assert float(added_mib) > 20  # of 48 MiB, apart from what the sockets have taken
+
+
+def test_the_benchmark_of_acl_edits_gets_each_backlog_back():
+    assert len(acl_edits.measure(devices=20)) == 4  # raises unless each message arrives
 
 
 def test_the_benchmark_of_parked_messages_gets_them_back(monkeypatch, capsys):

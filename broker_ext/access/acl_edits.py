@@ -6,7 +6,7 @@ first, gives the former rules of one client.
 """
 
 from collections.abc import Collection, Iterator, Mapping
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import Final, NamedTuple
 
 from broker_ext.access.acl import DENY, READ, Acl, filters_of
@@ -62,15 +62,17 @@ def _narrowed(rules: Rules, topic_filter: bytes) -> Acl:
 
 
 def _edit_between(old: Rules, new: Rules, at_ms: int, file: str, through: int) -> AclEdit:
-    replaced, losers = {}, set()
+    replaced: dict[bytes, dict[bytes, int]] = {}
+    losers = set()
     for user in old.keys() | new.keys():
         if (before := old.get(user, {})) == (after := new.get(user, {})):
             continue
-        names = {name for name, _ in before.items() ^ after.items()}
-        replaced[user] = {name: before.get(name, 0) for name in sorted(names)}
-        for name, access in replaced[user].items():
-            if access & ~after.get(name, 0) & READ or after.get(name, 0) & ~access & DENY:
-                losers.add(user)
+        changed = replaced[user] = {}
+        for name in chain(before, after):
+            if (had := before.get(name, 0)) != (has := after.get(name, 0)):
+                changed[name] = had
+                if had & ~has & READ or has & ~had & DENY:
+                    losers.add(user)
     return AclEdit(at_ms, file, through, replaced, frozenset(losers))
 
 

@@ -51,6 +51,13 @@ async def records_of(store: Store, kind: bytes) -> AsyncIterator[Consumer]:
             yield consumer
 
 
+async def sound_snapshot(store: Store, client_id: bytes) -> Snapshot | None:
+    """Read a consumer, or return None if its record is missing or damaged. Raises StoreError."""
+    with suppress(RecordDamaged):  # the client's next CONNECT reports the damage
+        return await store.snapshot(client_id)
+    return None
+
+
 async def expire_unconfigured(router: Router, prefix: bytes, names: Container[str]) -> None:
     """Start the expiry of the sinks or bridges that are no longer configured. Raises StoreError.
 

@@ -9,6 +9,8 @@ would have been denied without the pause: the messages that the former rules den
 that the session's cursor passed between the edit and its correction. Later messages are an ordinary
 backlog, as for a device that has slept through both edits. A record stays until the session has
 passed all messages that it must skip.
+
+After a crash, the client counts as offline since its cursor was last stored.
 """
 
 from collections.abc import Iterable, Mapping

@@ -13,23 +13,23 @@ from typing import Final, NamedTuple
 
 from broker_ext.admin.reload import EXAMPLES_MAX
 from broker_ext.broker import Broker
-from broker_ext.history.followers import records_of
+from broker_ext.history.followers import records_of, sound_snapshot
 from broker_ext.metrics.problem_kinds import ProblemKind
 from broker_ext.metrics.problem_texts import quoted
 from broker_ext.metrics.problems import TOPIC_BYTES_MAX
 from broker_ext.plugin.acl_comparison import AclComparison, Subject
-from broker_ext.retention.skipping import is_reset_at_limits
 from broker_ext.routing.topics import plain_filter
 from broker_ext.sessions.groups.member import MemberIdentity
-from storage.api import Snapshot, Subscription
-from storage.api.errors import EntryDamaged, RecordDamaged
+from broker_ext.wire.home import INLINE
+from storage.api import Subscription, is_client_or_handler
+from storage.api.errors import EntryDamaged
 from storage.engine.owed import began, needs, start_of
 from storage.topics.filters import matches
 
 ADVICE: Final = "If that is a mistake, correct the ACL and reload."
 
 
-class _LostTopic(NamedTuple):
+class _TakenTopic(NamedTuple):
     """A topic or filter that a session has lost, and the time of that edit."""
 
     since_ms: int
@@ -46,7 +46,7 @@ class AclReport:
         self._broker = broker
         self._rules = rules
         self._problems = broker.events.problems
-        self.lost: dict[bytes, _LostTopic] = {}
+        self.lost: dict[bytes, _TakenTopic] = {}
         self._may_have_backlog: list[bytes] = []
         """Sorted by the time of the edit. No message joins such a backlog, so the list shrinks."""
 
@@ -78,20 +78,21 @@ class AclReport:
             await asyncio.sleep(0)
         async for record in records_of(self._broker.store, b""):
             client = MemberIdentity(record.client_id, record.user, record.login)
-            is_device = record.client_id not in seen and is_reset_at_limits(record.client_id)
-            if is_device and self._rules.may_concern(client):
-                if (snapshot := await self._snapshot(record.client_id)) is not None:
-                    yield record.client_id, client, list(snapshot.subscriptions)
+            name = record.client_id
+            is_device = is_client_or_handler(name) and not name.startswith(INLINE)
+            if is_device and name not in seen and self._rules.may_concern(client):
+                if (snapshot := await sound_snapshot(self._broker.store, name)) is not None:
+                    yield name, client, list(snapshot.subscriptions)
             else:
                 await asyncio.sleep(0)
 
     async def _lost_by(
         self, client: Subject, subscriptions: Iterable[Subscription]
-    ) -> _LostTopic | None:
+    ) -> _TakenTopic | None:
         found = []
         for one in subscriptions:
             if lost := self._rules.lost(client, plain_filter(one.filter), began(one)):
-                found.append(_LostTopic(lost.edit.at_ms, lost.part[:TOPIC_BYTES_MAX]))
+                found.append(_TakenTopic(lost.edit.at_ms, lost.part[:TOPIC_BYTES_MAX]))
             await asyncio.sleep(0)
         return max(found, default=None)
 
@@ -122,7 +123,7 @@ class AclReport:
     async def _has_backlog(self, client_id: bytes) -> bool:
         """Whether a session has a queued message that an edit has denied."""
         await self._broker.committer.barrier()
-        if (snapshot := await self._snapshot(client_id)) is None:
+        if (snapshot := await sound_snapshot(self._broker.store, client_id)) is None:
             return False
         consumer, session = snapshot.consumer, self._broker.registry.owners.get(client_id)
         client = self._rules.online(client_id) or MemberIdentity(
@@ -155,11 +156,6 @@ class AclReport:
             )
             return any(entry.offset <= lost.edit.through for entry, _ in found.entries)
         return False
-
-    async def _snapshot(self, client_id: bytes) -> Snapshot | None:
-        with suppress(RecordDamaged):  # the client's next CONNECT reports the damage
-            return await self._broker.store.snapshot(client_id)
-        return None
 
     def lines(self, *, is_complete: bool) -> list[str]:
         """Return the report for the command ``reload``, with the newest edits first."""

@@ -5,6 +5,7 @@
 
 from collections.abc import Collection
 
+from broker_ext.history.followers import sound_snapshot
 from broker_ext.history.kept_backlogs import KeptBacklog
 from broker_ext.metrics.counters import DropReason
 from broker_ext.sessions.client import BrokerParts
@@ -22,7 +23,7 @@ async def end_offline_pauses(
     """
     committer, kept = parts.router.committer, parts.losses.kept
     await committer.barrier(fails_if_full=True)  # the last connection's writes
-    snapshot = await committer.store.snapshot(client_id)
+    snapshot = await sound_snapshot(committer.store, client_id)
     stored = {} if snapshot is None else {one.filter: one for one in snapshot.subscriptions}
     ended = [one for one in kept.paused(client_id) if one in ended]
     pausing = [one for one in ended if one.pauses(stored)]

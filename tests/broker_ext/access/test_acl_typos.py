@@ -7,25 +7,24 @@ from broker_ext.admin.problems import problems as list_problems
 from broker_ext.admin.trace import trace
 from broker_ext.history.kept_backlogs import KEPT_BACKLOGS
 from broker_ext.plugin import acl_changes
-from tests.broker_ext.access.deployment import deployed, write
+from tests.broker_ext.access.typos import (
+    GOOD,
+    NEWS,
+    PART,
+    QUEUED,
+    TYPO,
+    WRITE,
+    changes,
+    reload,
+    serving,
+)
 from tests.support.retention import run_retention
 from tests.support.waiting import until
 
-WRITE = "topic write #\n"
-GOOD = WRITE + "pattern read to/%c/#\n"
-TYPO = WRITE + "pattern read ot/%c/#\n"
-PART = WRITE + "pattern read to/%c/config\n"
-NEWS = "topic read news\n"
 TOPIC, FILTER = b"to/meter/order", b"to/meter/#"
-QUEUED = [b"%d" % number for number in range(10)]
 HOUR_MS = 3_600_000
 
 pytestmark = pytest.mark.thorough
-
-
-def serving(rules=GOOD, file="acl", **options):
-    write(file, rules)
-    return deployed(access={"acl_file": file, "allow_anonymous": True}, **options)
 
 
 async def publish(broker, *payloads, topic=TOPIC, qos=1):
@@ -42,17 +41,6 @@ async def leave(broker, client, name=b"meter"):
 async def queue(broker, *filters, payloads=QUEUED, qos=1):
     await leave(broker, await broker.subscriber(b"meter", *filters or [FILTER]))
     await publish(broker, *payloads, qos=qos)
-
-
-def changes(broker):
-    return broker.plugin._service._acl_changes
-
-
-async def reload(broker, rules):
-    """Edit the file, and return the lines that the command ``reload`` prints."""
-    write("acl", rules)
-    await broker.reload()
-    return await changes(broker).describe()
 
 
 async def pass_time(broker, ms):

@@ -84,7 +84,7 @@ async def test_a_reload_during_a_slow_check_applies_to_that_message(broker):
     await until(lambda: broker.gate.deliveries)
     await revoke(broker)
     broker.gate.is_open.set()
-    await until(lambda: broker.core.metrics.forbidden or broker.core.metrics.delivered)
+    await until(lambda: broker.core.losses.denied or broker.core.metrics.delivered)
     await device.quiet()
 
 

@@ -23,6 +23,7 @@ stores      sessions and retained messages in a store that is opened without a b
 operators   answers of the admin API, and webhooks
 accounts    drop counters, `sessions` and `trace` against receipts and arrivals
 access      logins that end, and rate limits
+acl_edits   backlogs that are kept through a typo, and what a correction must not reveal
 limits      refusals for a quota, and backlogs that stay too large
 stalls      clients that wait too long for an answer
 commands    the outcomes that a ``Commander`` reports
@@ -43,6 +44,7 @@ from tests.simulation import known
 from tests.simulation.oracle import (
     access,
     accounts,
+    acl_edits,
     commands,
     dead_letters,
     delayed,
@@ -83,6 +85,7 @@ RULES = (
     operators,
     accounts,
     access,
+    acl_edits,
     limits,
     dead_letters,
     stalls,

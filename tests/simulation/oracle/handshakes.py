@@ -7,6 +7,7 @@ resent first, in order and with DUP.
 from math import inf
 
 from tests.simulation.oracle import manual
+from tests.simulation.oracle.acl_edits import may_be_kept
 from tests.simulation.oracle.evidence import Finding
 
 END_IN_FLIGHT = {manual.FORBIDDEN, manual.TOO_LARGE, manual.NEVER_ACKNOWLEDGED, manual.RETENTION}
@@ -73,7 +74,7 @@ class _Session:
 
     def _of_link(self, link):
         due = {key: one for key, one in self._open.items() if one.answered == inf}
-        latest = 0.0
+        latest = {}
         for arrival in (one for one in link.arrivals if one.packet.qos):
             message, packet = arrival.message, arrival.packet
             due.pop(packet.packet_id, None)
@@ -90,9 +91,10 @@ class _Session:
                 yield from self._ahead_of(due.values(), arrival)
                 due = {}
             if packet.dup and message in self._turns:
-                if self._turns[message] < latest:
+                order = message.topic if may_be_kept(self._evidence, arrival) else ""
+                if self._turns[message] < latest.get(order, 0.0):
                     yield "retransmission", arrival, "again, and not in its first order"
-                latest = self._turns[message]
+                latest[order] = self._turns[message]
             elif message.copies == 1 and not self._evidence.may_be_unsent(arrival):
                 self._turns[message] = arrival.at
 

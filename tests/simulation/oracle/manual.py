@@ -66,6 +66,14 @@ QOS0_ABOUT_TO_BE_SENT = cite(
     "loses the queued QoS 0 messages that were about to be sent",
 )
 
+# Why a message arrives after a denial
+KEPT_IS_OVERTAKEN = cite("kept backlog is overtaken", "access", "The other subscriptions continue")
+DENIAL_FORGOTTEN = cite(
+    "visit forgotten in a crash",
+    "broker_ext/history/kept_backlogs.py",
+    "After a crash, the client counts as offline since its cursor was last stored",
+)
+
 # Why a follower misses a message, or gets a 410
 FOLLOWER_DENIED = cite("follower denied", "followers", "denies are skipped without an exception")
 DELETED_BEFORE_START = cite(

@@ -5,6 +5,7 @@ from collections import defaultdict
 from math import inf
 
 from tests.simulation.oracle import manual
+from tests.simulation.oracle.acl_edits import may_be_kept
 from tests.simulation.oracle.evidence import Finding
 from tests.simulation.oracle.timeline import GRACE_S
 
@@ -16,8 +17,11 @@ def findings(evidence, outcomes):
     firsts = {
         client: list(_first_arrivals(evidence, outcomes, client)) for client in evidence.links
     }
-    for client, arrivals in firsts.items():
+    for client, every in list(firsts.items()):
+        arrivals = firsts[client] = [one for one in every if not may_be_kept(evidence, one)]
         yield from _as_published(arrivals)
+        for topic in sorted({one.message.topic for one in every if one not in arrivals}):
+            yield from _as_published([one for one in every if one.message.topic == topic])
         for link in evidence.links[client]:
             yield from _qos0_in_its_place(evidence, link, arrivals)
             yield from _retained_in_their_place(evidence, link, arrivals)

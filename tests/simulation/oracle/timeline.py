@@ -7,7 +7,9 @@ oracle's deadlines run only outside such periods.
 from bisect import bisect_right
 from copy import copy
 from functools import cache
+from itertools import zip_longest
 from math import inf
+from typing import NamedTuple
 
 from tests.simulation.facts import Denied, Down, Ended, LinkTrouble, Restored, Sent, Trouble, Up
 from tests.simulation.oracle.spans import Spans
@@ -50,6 +52,20 @@ def _spans(troubles):
         ends = (other.at for other in troubles if other.what == one.what and other.at > one.at)
         if one.begins:
             yield one.at, next(ends, inf)
+
+
+class DenialPeriod(NamedTuple):
+    """A time in which the ACL denied a topic to a client.
+
+    begin, end: when the file was edited. begun, ended: when that edit was certainly in force.
+    filters: the denied filters that cover the topic during the whole time.
+    """
+
+    begin: float
+    begun: float
+    end: float
+    ended: float
+    filters: set[str]
 
 
 class Timeline:
@@ -158,6 +174,20 @@ class Timeline:
     def denials(self, client, topic, begin, end):
         """Return whether each ACL that may have been in force denies a topic to a client."""
         return self._denied(client, lambda name: matches(name, topic), begin, end)
+
+    def denial_periods(self, client, topic, since):
+        """Return the unbroken periods in which a topic was denied, unless over before ``since``."""
+        periods = []
+        for acl, following in zip_longest(self._acls, self._acls[1:]):
+            filters = {name for who, name in acl.rules if who == client and matches(name, topic)}
+            if not filters:
+                continue
+            begin, end = acl.at, inf if following is None else following.at
+            if periods and periods[-1].end == begin:
+                earlier = periods.pop()
+                begin, filters = earlier.begin, filters & earlier.filters
+            periods.append(DenialPeriod(begin, self.by(begin), end, self.by(end), filters))
+        return [one for one in periods if one.ended > since]
 
     def exclusions(self, client, group, begin, end):
         """Return whether each ACL that may have been in force excludes a client from a group.
