@@ -237,6 +237,12 @@ MUTATIONS = {
         "false-gap",
         "groups,acl",
     ),
+    "typo-in-the-acl-drops-the-backlog": Mutation(
+        "broker_ext.sessions.denials.Denials.to_keep", lambda *_: [], "lost", "acl"
+    ),
+    "correction-reveals-denied-messages": Mutation(
+        "broker_ext.sessions.denials.Denials.must_skip", lambda *_: False, "forbidden", "acl"
+    ),
     "own-messages-stay-under-no-local": Mutation(
         "storage.engine.indexing.filter_state.FilterState.own_entries",
         lambda *_: None,
