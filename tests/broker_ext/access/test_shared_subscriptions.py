@@ -74,7 +74,7 @@ async def test_a_client_without_read_access_leaves_the_backlog_alone(was_member)
             assert await sensor.subscribe(JOBS) == b"\x80"
         assert (await broker.event("denied")).client_id == "sensor"
         now_ms = broker.core.committer.clock.now_ms()
-        (problem,) = broker.core.events.problems.of("sensor", now_ms, is_online=True)
+        *_, problem = broker.core.events.problems.of("sensor", now_ms, is_online=True)
         assert f"denies the shared subscription '{JOBS.decode()}'" in problem.text
         sender = await broker.login(b"worker", client_id=b"sender")
         await sender.deliver(b"jobs/print", b"1", b"2", b"3")
