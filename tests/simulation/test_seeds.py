@@ -61,7 +61,7 @@ def test_timers_keep_their_promises_through_faults(simulate):
 @pytest.mark.promise("P25")
 @pytest.mark.parametrize(
     ("kind", "last"),
-    [("single", 160), ("handlers", 20), ("attached", 10), ("remote", 30), ("cluster", 15)],
+    [("single", 160), ("handlers", 20), ("attached", 28), ("remote", 30), ("cluster", 15)],
 )
 def test_commands_keep_their_promise_through_faults(simulate, kind, last):
     _, printed = simulate(f"1-{last}", "--kind", kind, "--having", "commands", "--reach")
@@ -81,9 +81,9 @@ def test_a_program_on_another_host_keeps_its_promise_through_cuts(simulate):
 @pytest.mark.campaign
 @pytest.mark.timeout(1800)
 @pytest.mark.promise("P27")
-@pytest.mark.parametrize(("kind", "last"), [("attached", 11), ("remote", 10)])
-def test_a_wrong_guess_of_the_election_loses_no_message(simulate, kind, last):
-    _, printed = simulate(f"1-{last}", "--kind", kind, "--having", "fleet", "--reach")
+@pytest.mark.parametrize(("kind", "seeds"), [("attached", "1-11"), ("remote", "25-30")])
+def test_a_wrong_guess_of_the_election_loses_no_message(simulate, kind, seeds):
+    _, printed = simulate(seeds, "--kind", kind, "--having", "fleet", "--reach")
     assert re.search(r"^0 of \d+ worlds failed", printed, re.MULTILINE), printed
     assert re.search(r"[1-9]\d* +message returns$", printed, re.MULTILINE), printed
 

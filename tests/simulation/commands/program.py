@@ -104,4 +104,4 @@ def obey(world, message, call_number):
             case _:
                 continue
         fields = "send" if command else "cancel", command_id, command, "", None, call_number
-        world.facts.add(Requested, world.facts.tick(), *fields)
+        world.facts.add(Requested, world.facts.tick(), *fields, world.deployment.clock_error_s())

@@ -31,6 +31,7 @@ SOCKET_S = 0.00005
 TRANSIT_S = 0.0005
 """A call or its reply arrives within this time."""
 QUICK_RETURN = {"broker_ext.attach.attachments.RETURN_S": 0.25}
+STATES = ("program killed", "program stopped", "standby")
 
 
 class Releases(Program):
@@ -57,7 +58,7 @@ class Attached(Hosted):
     """Starts the broker and the program again whenever one of them has ended."""
 
     kind = "attached"
-    states = ("program killed", "program stopped", "standby", *fleet.STATES, *kept_filters.STATES)
+    states = (*STATES, *fleet.STATES, *kept_filters.STATES)
     attach = True
     program_type = Releases
 

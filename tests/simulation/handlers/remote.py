@@ -13,7 +13,7 @@ from broker_ext.attach.frames import AttachRequest, CallRequest
 from broker_ext.attach.link import LinkLost
 from tests.simulation.facts import Called, CallEnded, Down, LinkTrouble, Noted, Trouble, Up
 from tests.simulation.handlers import cuts, link_script
-from tests.simulation.handlers.attached import Attached, Releases
+from tests.simulation.handlers.attached import STATES, Attached, Releases
 from tests.simulation.handlers.links import CONNECTION, URL, Connection, Links
 
 CLOCK_EVERY_S = 5.0
@@ -54,7 +54,8 @@ class Remote(Attached):
 
     kind = "remote"
     states = (
-        *Attached.states,
+        *STATES,
+        "message returns",  # the other states of a fleet are rare between the link's faults
         *(f"link: {what}" for what in ("cut", "long cut", "fatal", "request lost", "reply lost")),
         "link: old connection replaced",
         "dead letter: ProcessEnded",

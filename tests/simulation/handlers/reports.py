@@ -1,5 +1,6 @@
 """Checks a handler's dead letters, `trace` and backlog against the calls of its function."""
 
+from tests.simulation.facts import Up
 from tests.simulation.handlers import crashes, cuts, exemptions, kept_filters, losses
 from tests.simulation.handlers.calls import offset_of
 from tests.simulation.handlers.program import filters_of
@@ -116,5 +117,6 @@ def _true_outcomes(evidence, handler, calls, answer):
         yield "lost"  # a call that outlasts the reset cannot acknowledge its message
     elif losses.may_be_reset_before(evidence, handler, calls[0]):
         yield "lost"
-    if time.next_up(message.sent) < answer.at:  # a broker knows no drop from before its start
+    starts = (*time.ups, *evidence.of(Up))  # in a fleet, only the latter are the broker's
+    if any(message.sent < one.at < answer.at for one in starts):  # it knows no earlier drop
         yield "delivered or given up"

@@ -56,4 +56,5 @@ def obey(world, message, call_number):
                 message.cancel(key)
             case _:
                 continue
-        world.facts.add(Timed, world.facts.tick(), key, delay, "", call_number)
+        early_s = world.deployment.clock_error_s()
+        world.facts.add(Timed, world.facts.tick(), key, delay, "", call_number, early_s)
