@@ -10,6 +10,7 @@ from broker_ext.admin.handlers import running_handlers
 from broker_ext.admin.metrics import exposition
 from broker_ext.attach.kept_filters import DEPLOY_S
 from broker_ext.attach.link import SILENCE_S
+from broker_ext.attach.memory import HandlerMemory
 from broker_ext.inline.bursts import BURST_LETTERS
 from tests.broker_ext.attach.programs import Host, after, kill, restart
 from tests.broker_ext.inline.programs import (
@@ -286,6 +287,18 @@ async def test_a_replica_without_its_database_passes_the_handler_to_another_host
     await until(lambda: healthy.stored == [1, 2])
     assert row_of(broker)["why"].endswith(f"the calls of process {PID} on web have failed")
     assert events(broker, "handler_left")[0].endswith("its calls have failed for 30 s.")
+
+
+async def test_the_first_election_is_stored_at_once(broker, host, monkeypatch):
+    async def slow_load(memory):
+        await broker.settled()
+        await load(memory)
+
+    load = HandlerMemory.load
+    monkeypatch.setattr(HandlerMemory, "load", slow_load)
+    await host.start(print)
+    await publish(broker, 1)
+    assert len(await broker.store.states_page(b"\x00attached-turns")) == 1
 
 
 async def test_the_event_says_why_a_process_has_left(broker, host):
