@@ -7,6 +7,7 @@ never be used. So only the same login at the same first address is a certain con
 
 from collections.abc import Hashable, Iterator
 
+from broker_ext.config.bridges import BridgeOptions
 from broker_ext.config.settings import Settings
 from broker_ext.config.sinks import BridgeSettings
 
@@ -24,16 +25,14 @@ def refuse_shared_client_ids(settings: Settings) -> None:
 
 def _remote_sessions(settings: Settings) -> Iterator[tuple[str, Hashable]]:
     """Yield the path of each bridge and bridge sink, and what identifies its remote session."""
-    bridges = [
-        (f"bridges.{one.name}", one, str(one.addresses[0]) + one.addresses[0].resource)
-        for one in settings.bridges
-    ]
-    sinks = [
-        (f"sinks.{one.name}", one, one.destination)
-        for one in settings.sinks
-        if isinstance(one, BridgeSettings)
-    ]
-    for path, one, address in (*bridges, *sinks):
-        client_id = one.client_id or ("the default for", one.name)
-        login = one.username, one.password_file, one.tls.cert_file if one.tls else ""
-        yield path, (address, login, client_id)
+    for bridge in settings.bridges:
+        first = bridge.addresses[0]
+        yield f"bridges.{bridge.name}", _session(bridge, f"{first}{first.resource}")
+    for sink in settings.sinks:
+        if isinstance(sink, BridgeSettings):
+            yield f"sinks.{sink.name}", _session(sink, sink.destination)
+
+
+def _session(one: BridgeOptions | BridgeSettings, address: str) -> Hashable:
+    login = one.username, one.password_file, one.tls.cert_file if one.tls else ""
+    return address, login, one.client_id or ("the default for", one.name)

@@ -15,6 +15,7 @@ from broker_ext.wire import Disconnect, Reason
 from tests.broker_ext.access.deployment import DURABLE, TCP, deployed, read, users, write
 from tests.broker_ext.admin.control_socket import ask
 from tests.broker_ext.shards.served import client_id_on, served
+from tests.broker_ext.shards.stores import command
 from tests.support.ports import HOST, free_port
 from tests.support.remote import Remote
 
@@ -141,7 +142,7 @@ async def test_user_operations_are_refused_with_a_reason_where_unavailable(broke
 
 
 @pytest.mark.campaign
-async def test_a_change_of_a_user_takes_effect_on_every_shard():
+async def test_a_change_of_a_user_takes_effect_on_every_shard(monkeypatch):
     write("broker.yaml", f"plugins: {{{DURABLE}: {{access: {{password_file: passwd}}}}}}")
     arguments = "--config", "broker.yaml", "--bind", f"{HOST}:{free_port()}"
     with served(Path("data"), 2, *arguments) as broker, closing(Remote(broker.port)) as remote:
@@ -154,4 +155,10 @@ async def test_a_change_of_a_user_takes_effect_on_every_shard():
             for client in clients:
                 assert (await client.next(Disconnect)).reason == Reason.NOT_AUTHORIZED
         assert result == {"deleted": True}
+        login["password"] = (await call("user_add", user="meter"))["password"].encode()
+        clients = [await remote.connect(client_id_on(n, 2).encode(), **login) for n in range(2)]
+        monkeypatch.setenv("AMQTT_DURABLE_DATA", "data")
+        assert "has disconnected" in await command("passwd", "passwd", "meter", "--delete")
+        for client in clients:
+            assert (await client.next(Disconnect)).reason == Reason.NOT_AUTHORIZED
     assert read("passwd") == "# people\n" + users("alice", "bob")

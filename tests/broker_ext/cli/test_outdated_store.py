@@ -127,6 +127,18 @@ def test_a_directory_whose_outdated_store_was_deleted_starts_empty_only_on_reque
 
 
 @pytest.mark.linux("shards")
+def test_a_split_that_fails_in_its_last_step_can_be_repeated(old, tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("broker_ext.shards.splitting.directories.write_layout", refuse)
+        assert run(old, *SPLIT, tmp_path / "new").exit_code == 1
+    assert "this store is outdated" in run(old, *SPLIT, tmp_path / "other").output
+    assert ": 1 sessions" in must_run(old, *SPLIT, tmp_path / "new").output
+
+
+@pytest.mark.linux("shards")
 def test_a_read_only_source_is_split_with_a_warning(old, tmp_path, monkeypatch):
     def refuse(*_, **__):
         raise OSError(errno.EROFS, "Read-only file system")
