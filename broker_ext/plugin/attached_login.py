@@ -8,8 +8,8 @@ from amqtt.plugins.base import BaseAuthPlugin, BaseTopicPlugin
 
 from broker_ext.access.errors import LoginCheckError, LoginRefusedError
 from broker_ext.access.login_queue import LoginQueue, PendingLogin
+from broker_ext.attach.broker_side.logins import RemoteLogins
 from broker_ext.attach.frames import LoginRequest
-from broker_ext.attach.logins import RemoteLogins
 from broker_ext.plugin.login_function import FAILS, PLAIN_CALLS_MAX, LoginFailureLog, ProgramLogin
 from broker_ext.wire import Reason
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker_ext.attach import program as attached
+from broker_ext.attach.program_side import program as attached
 from broker_ext.bridges.bridge import Bridge
 from broker_ext.bridges.link import BridgeLink
 from broker_ext.config.sinks import BridgeSettings

@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 import pytest
 
-from broker_ext.attach.errors import BrokerUnavailable, RequestNotApplied
 from broker_ext.attach.frames import CallReply
 from broker_ext.attach.link import LinkLost
+from broker_ext.attach.program_side.errors import BrokerUnavailable, RequestNotApplied
 from tests.simulation.oracle.command_calls import LOCKS
 
 
@@ -409,26 +409,33 @@ MUTATIONS = {
         kind="remote",
     ),
     "crash-counts-as-a-cut": Mutation(
-        "broker_ext.attach.attachments.Attachments._recognize",
+        "broker_ext.attach.broker_side.attachments.Attachments._recognize",
         lambda recognize, attachments, program, _: recognize(attachments, program, "any process"),
         "crash-loop not-postponed",
         kind="remote",
     ),
     "long-call-is-cut-for-ever": Mutation(
-        "broker_ext.attach.cuts.CutCalls.check", lambda *_: None, "cut-loop", kind="remote"
+        "broker_ext.attach.broker_side.cuts.CutCalls.check",
+        lambda *_: None,
+        "cut-loop",
+        kind="remote",
     ),
     "expiry-counts-from-a-late-arrival": Mutation(
-        "broker_ext.attach.remote._stamp", _count_from_the_arrival, "expired", "commands", "remote"
+        "broker_ext.attach.program_side.remote._stamp",
+        _count_from_the_arrival,
+        "expired",
+        "commands",
+        "remote",
     ),
     "call-in-doubt-is-called-unapplied": Mutation(
-        "broker_ext.attach.remote.RemoteBroker._change",
+        "broker_ext.attach.program_side.remote.RemoteBroker._change",
         _deny_the_doubt,
         "false-command false-status false-delay",
         "commands",
         "remote",
     ),
     "standby-keeps-no-filter": Mutation(
-        "broker_ext.attach.kept_filters.KeptFilters.count_down",
+        "broker_ext.attach.broker_side.kept_filters.KeptFilters.count_down",
         lambda count_down, filters, passed_s, own, _: count_down(filters, passed_s, own, set(own)),
         "lost",
         "fleet",
@@ -449,7 +456,7 @@ MUTATIONS = {
         "attached",
     ),
     "process-without-its-database-never-yields": Mutation(
-        "broker_ext.attach.election.Election.must_yield",
+        "broker_ext.attach.broker_side.election.Election.must_yield",
         lambda must_yield, election, now_s, **_: must_yield(election, now_s, is_failing=False),
         "no-progress",
         "fleet",

@@ -5,9 +5,9 @@ import socket
 from itertools import count
 
 from broker_ext.admin.problems import problems_of
-from broker_ext.attach.attachments import Attachments
+from broker_ext.attach.broker_side.attachments import Attachments
 from broker_ext.attach.greeting import RELEASE, LinkPurpose
-from broker_ext.attach.program import AttachedProgram
+from broker_ext.attach.program_side.program import AttachedProgram
 from broker_ext.handlers.declaration import Handler
 from tests.support.waiting import until
 

@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 import pytest
 
 from broker_ext import DurableBroker, StoreUnavailable
-from broker_ext.attach import dialling, url
-from broker_ext.attach.dialling import NameDialler
+from broker_ext.attach.program_side import dialling, url
+from broker_ext.attach.program_side.dialling import NameDialler
 from storage.system.forks import CLOSED_IN_CHILD
 from tests.broker_ext.attach.network import started
 from tests.broker_ext.attach.relay import Relay, answering, silent_port
@@ -82,7 +82,7 @@ def test_a_program_passes_a_standby_and_stays_with_the_owner(site, ports, form):
 
 def test_a_url_that_has_failed_goes_last_although_none_has_succeeded(site, monkeypatch):
     """Otherwise three silent nodes would use up the time of each attempt to attach."""
-    monkeypatch.setattr("broker_ext.attach.program.REPLY_S", 1.5)
+    monkeypatch.setattr("broker_ext.attach.program_side.program.REPLY_S", 1.5)
     monkeypatch.setattr(url, "UPGRADE_S", 0.4)
     with site.serving(), socket.create_server(("127.0.0.1", 0)) as frozen:
         urls = [f"http://127.0.0.1:{frozen.getsockname()[1]}"] * 4 + [site.url]
@@ -113,7 +113,7 @@ def test_a_burst_of_first_calls_stays_below_the_limit_of_connections_without_a_t
     site, monkeypatch
 ):
     monkeypatch.setattr("broker_ext.admin.routes.CONNECTIONS_MAX", 10)
-    monkeypatch.setattr("broker_ext.attach.remote.REPEATS_MAX", 0)
+    monkeypatch.setattr("broker_ext.attach.program_side.remote.REPEATS_MAX", 0)
     monkeypatch.setattr(url, "UPGRADES_MAX", 3)
     monkeypatch.setattr(url, "UPGRADE_S", 20)
     with site.serving(), Relay(site.url) as relay, ThreadPoolExecutor(15) as threads:

@@ -8,9 +8,9 @@ import pytest
 from broker_ext.admin.event_text import sentence
 from broker_ext.admin.handlers import running_handlers
 from broker_ext.admin.metrics import exposition
-from broker_ext.attach.kept_filters import DEPLOY_S
+from broker_ext.attach.broker_side.kept_filters import DEPLOY_S
+from broker_ext.attach.broker_side.memory import HandlerMemory
 from broker_ext.attach.link import SILENCE_S
-from broker_ext.attach.memory import HandlerMemory
 from broker_ext.inline.bursts import BURST_LETTERS
 from tests.broker_ext.attach.programs import Host, after, kill, restart
 from tests.broker_ext.inline.programs import (
@@ -35,8 +35,8 @@ PID = os.getpid()
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
     monkeypatch.setattr("broker_ext.inline.filters.LOOK_AGAIN_S", 0.001)
-    monkeypatch.setattr("broker_ext.attach.attachments.RETURN_S", 3600)
-    monkeypatch.setattr("broker_ext.attach.program.AGAIN_S", 0.01)
+    monkeypatch.setattr("broker_ext.attach.broker_side.attachments.RETURN_S", 3600)
+    monkeypatch.setattr("broker_ext.attach.program_side.program.AGAIN_S", 0.01)
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from broker_ext.attach import frames
 from broker_ext.attach.greeting import LinkPurpose
 from broker_ext.attach.link import LinkLost, ProgramLink
 from broker_ext.attach.pacing import SLICE_BYTES, PacedReader
-from broker_ext.attach.readers import refuse_request
+from broker_ext.attach.program_side.readers import refuse_request
 from broker_ext.inline.publish_checks import encode_command, encode_publish
 from tests.broker_ext.attach.programs import Host
 from tests.support.waiting import until
@@ -92,7 +92,8 @@ async def test_no_command_is_read_for_a_program_that_reads_no_replies(broker, co
 async def test_a_burst_of_listings_takes_one_turn_each(connect, monkeypatch):
     turn, turns = 0, []
     monkeypatch.setattr(
-        "broker_ext.attach.requests.connected_clients", lambda _: turns.append(turn) or {}
+        "broker_ext.attach.broker_side.requests.connected_clients",
+        lambda _: turns.append(turn) or {},
     )
     link, _ = await connect()
     for _ in range(20):

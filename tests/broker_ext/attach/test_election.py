@@ -7,9 +7,9 @@ from itertools import count
 
 import pytest
 
-from broker_ext.attach import election, kept_filters
-from broker_ext.attach.election import Applicant, Election
-from broker_ext.attach.kept_filters import DEPLOY_S
+from broker_ext.attach.broker_side import election, kept_filters
+from broker_ext.attach.broker_side.election import Applicant, Election
+from broker_ext.attach.broker_side.kept_filters import DEPLOY_S
 
 FILTERS = {
     "v1": {"s/#"},

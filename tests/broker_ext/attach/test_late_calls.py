@@ -8,9 +8,9 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from broker_ext import BrokerUnavailable, DurableBroker, StoreUnavailable
-from broker_ext.attach import remote
 from broker_ext.attach.link import PUBLISHES_MAX
-from broker_ext.attach.waits import CHANGES_MAX
+from broker_ext.attach.program_side import remote
+from broker_ext.attach.program_side.waits import CHANGES_MAX
 from broker_ext.inline.publishing import LocalPublisher
 from broker_ext.routing.waiting_calls import StoppedBeforeCommit
 from tests.support.waiting import until
@@ -173,7 +173,7 @@ async def test_calls_to_a_frozen_broker_do_not_pile_up(server, call, monkeypatch
 
 @pytest.mark.parametrize("way", ["without a start"])
 async def test_a_burst_may_take_longer_than_the_limit_while_the_broker_answers(call, monkeypatch):
-    monkeypatch.setattr("broker_ext.attach.waits.CHANGES_MAX", 1)
+    monkeypatch.setattr("broker_ext.attach.program_side.waits.CHANGES_MAX", 1)
     uptime_s, publish, ahead_s = remote.SystemClock().monotonic(), LocalPublisher.publish, [0]
 
     async def publish_slowly(*arguments, **options):

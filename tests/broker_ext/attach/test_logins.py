@@ -10,8 +10,8 @@ from broker_ext import DurableBroker
 from broker_ext.admin.errors import CannotOperate
 from broker_ext.admin.health import Health
 from broker_ext.admin.problems import problems_of
+from broker_ext.attach.broker_side.logins import QUIET_S, RemoteLogins
 from broker_ext.attach.frames import LoginRequest
-from broker_ext.attach.logins import QUIET_S, RemoteLogins
 from broker_ext.plugin.login_function import ASYNC_CALLS_MAX, PLAIN_CALLS_MAX, LoginCaller
 from broker_ext.wire import Connect, Reason, encode
 from tests.broker_ext.attach.programs import Host, kill, restart
@@ -44,7 +44,7 @@ async def test_only_the_function_of_an_attached_program_admits(tmp_path, monkeyp
             assert await reason(server, None, user=None) != 0
             for password in (b"odd", b"hunter2"):
                 assert await reason(server, password) == Reason.SERVER_UNAVAILABLE
-        monkeypatch.setattr("broker_ext.attach.logins.WAIT_S", 0.01)
+        monkeypatch.setattr("broker_ext.attach.broker_side.logins.WAIT_S", 0.01)
         async with DurableBroker(tmp_path, attach=True):
             assert await reason(server, b"right") == Reason.SERVER_UNAVAILABLE
     assert "hunter2" not in caplog.text
@@ -63,7 +63,7 @@ async def test_a_login_passes_to_the_next_process_unless_it_may_be_fatal(
         calls.append(arguments)
         await asyncio.Event().wait()
 
-    monkeypatch.setattr("broker_ext.attach.program.CANCEL_S", 0.01)
+    monkeypatch.setattr("broker_ext.attach.program_side.program.CANCEL_S", 0.01)
     calls, limits = [], []
     logins = RemoteLogins(limits.append)
     host = Host(broker.core, logins)
@@ -96,7 +96,7 @@ async def test_logins_pass_a_silent_process(broker, monkeypatch):
     async def accepts(*_):
         return True
 
-    monkeypatch.setattr("broker_ext.attach.logins.LOOK_S", 0.01)
+    monkeypatch.setattr("broker_ext.attach.broker_side.logins.LOOK_S", 0.01)
     calls, logins, request = [], RemoteLogins(lambda _: None), LoginRequest("alice", "a", "lamp")
     host = Host(broker.core, logins)
     for function in (accepts, hangs):
@@ -122,7 +122,7 @@ async def test_the_broker_reports_a_login_function_that_it_would_not_ask(broker,
 
 
 async def test_waiting_for_a_program_is_no_slow_login(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("broker_ext.attach.logins.WAIT_S", 0.05)
+    monkeypatch.setattr("broker_ext.attach.broker_side.logins.WAIT_S", 0.05)
     for name in ("SLOW_S", "REVIEW_S", "REPORT_S"):
         monkeypatch.setattr(f"broker_ext.access.login_queue.{name}", 0.01)
     async with DurableBroker(tmp_path, bind="127.0.0.1:0", config=CONFIG, **REFUSES) as server:
@@ -189,7 +189,7 @@ async def test_health_names_the_host_whose_login_check_fails(broker, tmp_path):
 
 
 async def test_a_canary_that_returns_first_to_a_restarted_broker_gets_no_login(broker, monkeypatch):
-    monkeypatch.setattr("broker_ext.attach.attachments.RETURN_S", 3600)
+    monkeypatch.setattr("broker_ext.attach.broker_side.attachments.RETURN_S", 3600)
     replicas = Replicas(broker)
     await replicas.start("a")
     canary = await replicas.start("a", "staging", timeout=5)

@@ -8,8 +8,8 @@ import pytest
 from broker_ext.admin.errors import CannotOperate, NoAnswer
 from broker_ext.admin.event_text import sentence
 from broker_ext.admin.handlers import running_handlers
-from broker_ext.attach import program as program_module
-from broker_ext.attach.cuts import CUTS_MAX
+from broker_ext.attach.broker_side.cuts import CUTS_MAX
+from broker_ext.attach.program_side import program as program_module
 from tests.broker_ext.attach.programs import Host, kill
 from tests.broker_ext.inline.programs import (
     HOUR_MS,
@@ -29,9 +29,9 @@ WEB, LAPTOP = ("web", "192.0.2.1"), ("laptop", "192.0.2.9")
 
 @pytest.fixture
 async def host(broker, monkeypatch):
-    monkeypatch.setattr("broker_ext.attach.program.AGAIN_S", 0.001)
-    monkeypatch.setattr("broker_ext.attach.program.STOP_S", 0)
-    monkeypatch.setattr("broker_ext.attach.attachments.GRACE_S", 60)
+    monkeypatch.setattr("broker_ext.attach.program_side.program.AGAIN_S", 0.001)
+    monkeypatch.setattr("broker_ext.attach.program_side.program.STOP_S", 0)
+    monkeypatch.setattr("broker_ext.attach.broker_side.attachments.GRACE_S", 60)
     return Host.of(broker)
 
 
@@ -89,7 +89,7 @@ async def test_a_call_that_outlasts_each_connection_fails_and_blocks_nothing(bro
 
 
 async def test_a_message_that_kills_its_process_becomes_a_dead_letter(broker, host, monkeypatch):
-    monkeypatch.setattr("broker_ext.attach.attachments.GRACE_S", 0)
+    monkeypatch.setattr("broker_ext.attach.broker_side.attachments.GRACE_S", 0)
     calls = []
 
     async def fatal(message):

@@ -208,8 +208,8 @@ async def test_a_query_says_once_that_it_blocks_an_event_loop(site, caplog):
 
 @pytest.mark.usefixtures("site")
 async def test_a_partition_blocks_an_event_loop_only_briefly(monkeypatch):
-    monkeypatch.setattr("broker_ext.attach.remote.IN_LOOP_S", 0.2)
-    monkeypatch.setattr("broker_ext.attach.remote.ANSWER_S", 3600)
+    monkeypatch.setattr("broker_ext.attach.program_side.remote.IN_LOOP_S", 0.2)
+    monkeypatch.setattr("broker_ext.attach.program_side.remote.ANSWER_S", 3600)
     with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(BrokerUnavailable):
         DurableBroker(attach=f"http://127.0.0.1:{silent.getsockname()[1]}").clients()
 

@@ -8,10 +8,10 @@ from contextlib import closing
 import pytest
 
 from broker_ext import BrokerUnavailable, DurableBroker, StoreUnavailable
-from broker_ext.attach import program as program_module
 from broker_ext.attach import tunnel
 from broker_ext.attach.link import SILENCE_S
-from broker_ext.attach.waits import CHANGES_MAX
+from broker_ext.attach.program_side import program as program_module
+from broker_ext.attach.program_side.waits import CHANGES_MAX
 from broker_ext.wire import Connect, encode
 from tests.broker_ext.attach.network import started
 from tests.broker_ext.attach.programs import Host
@@ -103,7 +103,7 @@ def test_a_kept_connection_ends_with_its_event_loop_or_when_it_is_idle(site, mon
         connections = site.server.plugin._service._programs._programs
         asyncio.run(call(is_idle=False))
         wait_until(lambda: not connections)
-        monkeypatch.setattr("broker_ext.attach.waits.KEEP_S", 0.01)
+        monkeypatch.setattr("broker_ext.attach.program_side.waits.KEEP_S", 0.01)
         asyncio.run(call(is_idle=True))
 
 
@@ -266,7 +266,7 @@ def test_the_answer_of_a_slow_call_gets_its_whole_delay(relay, site):
 @pytest.mark.main_path
 @pytest.mark.promise("P26i")
 def test_a_call_that_a_silent_link_has_held_up_is_not_begun(relay, site, monkeypatch, caplog):
-    monkeypatch.setattr("broker_ext.attach.attachments.GRACE_S", 0)
+    monkeypatch.setattr("broker_ext.attach.broker_side.attachments.GRACE_S", 0)
     states, monotonic = [], tunnel._monotonic
 
     async def store(message):
@@ -325,7 +325,7 @@ async def test_nobody_logs_in_while_the_link_is_cut(site, monkeypatch):
     with site.serving({"plugins": {"broker_ext.AttachedLogin": {}}}), Relay(site.url) as relay:
         async with DurableBroker(attach=relay.url, login=lambda _user, _word, _id: True):
             assert await is_admitted()
-            monkeypatch.setattr("broker_ext.attach.logins.WAIT_S", 0.01)
+            monkeypatch.setattr("broker_ext.attach.broker_side.logins.WAIT_S", 0.01)
             relay.partition()
             logging_in = asyncio.create_task(is_admitted())
             await until(lambda: b"alice" in relay.held)

@@ -34,7 +34,7 @@ broker.run(main())
 @pytest.mark.campaign
 @pytest.mark.unix_socket
 def test_a_fork_publishes_and_does_not_hide_the_death_of_its_parent(tmp_path, monkeypatch):
-    monkeypatch.setattr("broker_ext.attach.attachments.SILENCE_S", 3600)
+    monkeypatch.setattr("broker_ext.attach.broker_side.attachments.SILENCE_S", 3600)
     server, got = DurableBroker(tmp_path / "data", bind="127.0.0.1:0"), []
     standby = DurableBroker(tmp_path / "data", attach=True)
     standby.handler("app", "s/#")(got.append)

@@ -66,7 +66,7 @@ async def test_a_program_does_not_return_to_a_broker_that_has_lost_a_protection(
     tmp_path, monkeypatch, caplog
 ):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("broker_ext.attach.program.START_S", 0.0)
+    monkeypatch.setattr("broker_ext.attach.program_side.program.START_S", 0.0)
     (tmp_path / "empty").touch()
     config = {"plugins": PLUGINS["password_file"]}
     program = DurableBroker("data", config=config, attach=True)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from broker_ext.attach.election import DEPLOY_S
+from broker_ext.attach.broker_side.election import DEPLOY_S
 from broker_ext.inline import returns
 from broker_ext.inline.bursts import BURST_LETTERS
 from broker_ext.inline.unwanted import is_set_aside

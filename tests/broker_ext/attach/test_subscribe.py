@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from broker_ext import BrokerUnavailable, DurableBroker
-from broker_ext.attach import attachments, feeds, readers
+from broker_ext.attach.broker_side import attachments, feeds
+from broker_ext.attach.program_side import readers
 from broker_ext.testing import BackgroundBroker
 from tests.broker_ext.inline.programs import numbers, take
 from tests.support.waiting import REPLY_TIMEOUT_S, until
@@ -260,7 +261,7 @@ async def test_without_a_broker_the_entry_raises(program):
 @pytest.mark.usefixtures("server")
 async def test_the_entry_waits_for_room_for_a_limited_time(program, monkeypatch):
     monkeypatch.setitem(attachments.LINKS_MAX, "subscribe", 0)
-    monkeypatch.setattr("broker_ext.attach.remote.ANSWER_S", 0.2)
+    monkeypatch.setattr("broker_ext.attach.program_side.remote.ANSWER_S", 0.2)
     with pytest.raises(BrokerUnavailable, match=r"such connections|has not answered"):
         await program.subscribe(None, "s/#").__aenter__()
 

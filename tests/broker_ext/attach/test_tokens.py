@@ -9,8 +9,8 @@ from websockets import ConnectionClosed
 from broker_ext import BrokerUnavailable, DurableBroker
 from broker_ext.admin.attach_tokens import read_attach_tokens
 from broker_ext.admin.errors import CannotOperate
-from broker_ext.attach import url
-from broker_ext.attach.variables import attach_token
+from broker_ext.attach.program_side import url
+from broker_ext.attach.program_side.variables import attach_token
 from tests.broker_ext.attach.network import ADMIN_TOKEN, NEW_TOKEN, TOKEN, UPGRADE, started
 from tests.support.waiting import wait_until
 

@@ -34,4 +34,4 @@ def pytest_generate_tests(metafunc):
 def mode(request, monkeypatch):
     monkeypatch.setattr(Mode, "is_attached", getattr(request, "param", "") == "attached")
     # Both modes then end a removed filter alike. attach/test_canaries.py tests the time before.
-    monkeypatch.setattr("broker_ext.attach.kept_filters.DEPLOY_S", 0)
+    monkeypatch.setattr("broker_ext.attach.broker_side.kept_filters.DEPLOY_S", 0)

@@ -30,7 +30,7 @@ SOCKET_S = 0.00005
 """The latency of the control socket."""
 TRANSIT_S = 0.0005
 """A call or its reply arrives within this time."""
-QUICK_RETURN = {"broker_ext.attach.attachments.RETURN_S": 0.25}
+QUICK_RETURN = {"broker_ext.attach.broker_side.attachments.RETURN_S": 0.25}
 STATES = ("program killed", "program stopped", "standby")
 
 

@@ -14,7 +14,7 @@ from multidict import CIMultiDict
 from websockets.server import ServerProtocol
 
 from broker_ext.admin.errors import OperationRefused
-from broker_ext.attach.gate import RemoteGate
+from broker_ext.attach.broker_side.gate import RemoteGate
 from tests.simulation.facts import LinkTrouble
 from tests.simulation.loop import CURRENT, Process
 from tests.simulation.network import Endpoint, Network

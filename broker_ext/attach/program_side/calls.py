@@ -1,4 +1,4 @@
-"""In the program: calls a handler's functions, applies ``timeout``, and classifies exceptions."""
+"""Calls a handler's functions, applies ``timeout``, and classifies exceptions."""
 
 import asyncio
 import hashlib

@@ -1,4 +1,4 @@
-"""In the broker: records which host has run a handler, and when.
+"""Records which host has run a handler, and when.
 
 Whoever has the attach token may get a handler. The broker cannot know which host is meant, so it
 only shows what has happened. An operator can then replay the messages that a wrong host has had.
@@ -9,8 +9,8 @@ from collections import deque
 from dataclasses import replace
 from typing import Final
 
-from broker_ext.attach.election import Applicant
-from broker_ext.attach.kept_filters import DEPLOY_S
+from broker_ext.attach.broker_side.election import Applicant
+from broker_ext.attach.broker_side.kept_filters import DEPLOY_S
 from broker_ext.broker import Broker
 from broker_ext.handlers.status import HostTurn
 from broker_ext.wire.home import INLINE

@@ -1,4 +1,4 @@
-"""In the broker: admits the programs that connect to the admin listener.
+"""Admits the programs that connect to the admin listener.
 
 aiohttp reads the upgrade request, because a proxy may send it on a connection that has carried
 other requests. The gate then replaces the transport's protocol, as asyncio allows. For aiohttp, the

@@ -1,17 +1,17 @@
-"""In the broker: starts and stops one handler as its ``Election`` decides."""
+"""Starts and stops one handler as its ``Election`` decides."""
 
 import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
 
-from broker_ext.attach.cuts import CutCalls
-from broker_ext.attach.election import Applicant, Election
-from broker_ext.attach.keeper import Keeper
-from broker_ext.attach.kept_filters import DEPLOY_S
-from broker_ext.attach.memory import HandlerMemory
-from broker_ext.attach.stand_in import StandIn
-from broker_ext.attach.turns import HandlerTurns
+from broker_ext.attach.broker_side.cuts import CutCalls
+from broker_ext.attach.broker_side.election import Applicant, Election
+from broker_ext.attach.broker_side.host_turns import HandlerTurns
+from broker_ext.attach.broker_side.keeper import Keeper
+from broker_ext.attach.broker_side.kept_filters import DEPLOY_S
+from broker_ext.attach.broker_side.memory import HandlerMemory
+from broker_ext.attach.broker_side.stand_in import StandIn
 from broker_ext.broker import Broker
 from broker_ext.handlers.runner import HandlerRunner
 from broker_ext.handlers.status import HandlerProcesses, HandlerUptime

@@ -1,4 +1,4 @@
-"""In the broker: keeps a call that outlasts each connection from being repeated for ever.
+"""Keeps a call that outlasts each connection from being repeated for ever.
 
 A lost connection is no crash, so its calls are simply repeated. But some proxies end each
 connection after a fixed time, and a longer call would then block its handler. So the broker counts

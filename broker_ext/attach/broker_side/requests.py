@@ -1,4 +1,4 @@
-"""In the broker: answers the requests for which a program needs no start."""
+"""Answers the requests for which a program needs no start."""
 
 from typing import cast
 

@@ -1,4 +1,4 @@
-"""In the program: the methods of ``DurableBroker(attach=True)``.
+"""The methods of ``DurableBroker(attach=True)``.
 
 A blocking request has a connection of its own, so it needs no start, and works in any thread and
 after a fork. An awaited call uses the link of a started program, or else a ``SharedLink``.
@@ -18,16 +18,16 @@ from broker_ext.admin.client import ANSWER_S
 from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker
 from broker_ext.admin.queries import ConnectedClient, check_text_argument
 from broker_ext.attach import frames
-from broker_ext.attach.errors import BrokerUnavailable, RequestNotApplied
 from broker_ext.attach.greeting import BrokerBusy, LinkPurpose, connect_for_request, connect_link
 from broker_ext.attach.link import WAITS_MAX, LinkLost, ProgramLink
-from broker_ext.attach.location import BrokerLocation
 from broker_ext.attach.machine_clock import machine_s
-from broker_ext.attach.program import AttachedProgram, LoginChecker
+from broker_ext.attach.program_side.errors import BrokerUnavailable, RequestNotApplied
+from broker_ext.attach.program_side.location import BrokerLocation
+from broker_ext.attach.program_side.program import AttachedProgram, LoginChecker
+from broker_ext.attach.program_side.readers import RemoteReader, RemoteReaders
+from broker_ext.attach.program_side.url import BrokerUrl, RequestTunnel, UpgradeFailed
+from broker_ext.attach.program_side.waits import SharedLink, ThreadState
 from broker_ext.attach.protections import Protections
-from broker_ext.attach.readers import RemoteReader, RemoteReaders
-from broker_ext.attach.url import BrokerUrl, RequestTunnel, UpgradeFailed
-from broker_ext.attach.waits import SharedLink, ThreadState
 from broker_ext.handlers.declaration import Handler
 from broker_ext.handlers.mistakes import current_steps
 from broker_ext.inline.outputs import Cancellation, Output

@@ -1,9 +1,10 @@
-"""In the broker: a handler whose functions pass each call to an attached program."""
+"""A handler whose functions pass each call to an attached program."""
 
 import asyncio
 from functools import lru_cache
 
-from broker_ext.attach.cuts import CutCalls
+from broker_ext.attach.broker_side.cuts import CutCalls
+from broker_ext.attach.broker_side.requests import check_output
 from broker_ext.attach.frames import (
     BadFrame,
     CallReply,
@@ -16,7 +17,6 @@ from broker_ext.attach.frames import (
 )
 from broker_ext.attach.link import LinkLost, ProgramLink
 from broker_ext.attach.machine_clock import OFFSET_S
-from broker_ext.attach.requests import check_output
 from broker_ext.handlers.declaration import Handler
 from broker_ext.handlers.mistakes import current_steps
 from broker_ext.handlers.policy import Action

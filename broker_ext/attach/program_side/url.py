@@ -1,4 +1,4 @@
-"""In the program: connects to a broker's admin listener. ``gate`` is the other end."""
+"""Connects to a broker's admin listener. ``gate`` is the other end."""
 
 import asyncio
 import json
@@ -18,11 +18,10 @@ from websockets.http11 import Response
 from websockets.uri import WebSocketURI
 
 from broker_ext.admin.errors import CannotOperate, NoAnswer
-from broker_ext.attach.dialling import NameDialler
 from broker_ext.attach.greeting import RELEASE, BrokerBusy, LinkPurpose
 from broker_ext.attach.link import SILENCE_S, ProgramLink
-from broker_ext.attach.tunnel import PIECE_BYTES, QUIET_LOG, LinkTunnel, TunnelCodec
-from broker_ext.attach.variables import (
+from broker_ext.attach.program_side.dialling import NameDialler
+from broker_ext.attach.program_side.variables import (
     QUOTES,
     REMOVE_QUOTES,
     TOKEN,
@@ -31,6 +30,7 @@ from broker_ext.attach.variables import (
     unknown_issuer_advice,
     wrong_token_advice,
 )
+from broker_ext.attach.tunnel import PIECE_BYTES, QUIET_LOG, LinkTunnel, TunnelCodec
 from storage.system.clock import SystemClock
 from storage.system.forks import CLOSED_IN_CHILD
 

@@ -1,4 +1,4 @@
-"""In the program: the token and the CA that its environment variables name.
+"""The token and the CA that the environment variables name.
 
 No error quotes a value that may be a secret (P13).
 """

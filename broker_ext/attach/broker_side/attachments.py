@@ -1,4 +1,4 @@
-"""In the broker: the connections of all programs."""
+"""The connections of all programs."""
 
 import asyncio
 import logging
@@ -9,18 +9,18 @@ from typing import Final
 
 from broker_ext.admin.errors import OperationRefused
 from broker_ext.attach import frames
-from broker_ext.attach.election import Applicant
-from broker_ext.attach.feeds import ProgramFeeds
+from broker_ext.attach.broker_side.election import Applicant
+from broker_ext.attach.broker_side.feeds import ProgramFeeds
+from broker_ext.attach.broker_side.handover import AttachedHandler
+from broker_ext.attach.broker_side.kept_filters import DEPLOY_S
+from broker_ext.attach.broker_side.logins import LoginOffer, RemoteLogins
+from broker_ext.attach.broker_side.reports import NO_PLUGIN, ProgramCrashes, ProgramReports
+from broker_ext.attach.broker_side.requests import answer_request
+from broker_ext.attach.broker_side.stand_in import StandIn
 from broker_ext.attach.greeting import RELEASE, LinkPurpose, other_release, work_together
-from broker_ext.attach.handover import AttachedHandler
-from broker_ext.attach.kept_filters import DEPLOY_S
 from broker_ext.attach.link import REQUESTS_MAX, SILENCE_S, LinkLost, ProgramLink
-from broker_ext.attach.logins import LoginOffer, RemoteLogins
 from broker_ext.attach.machine_clock import machine_s
 from broker_ext.attach.protections import NO_PROTECTIONS, Protections, check_protections
-from broker_ext.attach.reports import NO_PLUGIN, ProgramCrashes, ProgramReports
-from broker_ext.attach.requests import answer_request
-from broker_ext.attach.stand_in import StandIn
 from broker_ext.broker import Broker
 from broker_ext.handlers.status import process_name
 from broker_ext.inline.sessions import InlineSessions, checked_filters

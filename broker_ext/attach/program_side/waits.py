@@ -1,4 +1,4 @@
-"""In the program: the connection that awaited calls share if they cannot use the program's link.
+"""The connection that awaited calls share if they cannot use the program's link.
 
 They need no thread, so an outage leaves asyncio's default executor to the program's own work.
 """
@@ -11,8 +11,8 @@ from copy import copy
 from typing import Final, Self
 
 from broker_ext.attach.link import ProgramLink
-from broker_ext.attach.readers import ConnectLink, refuse_request
-from broker_ext.attach.url import KEEP_S
+from broker_ext.attach.program_side.readers import ConnectLink, refuse_request
+from broker_ext.attach.program_side.url import KEEP_S
 
 CHANGES_MAX: Final = 32
 """Further calls wait. So a burst outlasts a slow link, and a cut leaves few calls in doubt."""

@@ -1,4 +1,4 @@
-"""In the program: the data directory in which the broker's control socket is expected."""
+"""The data directory in which the broker's control socket is expected."""
 
 import logging
 from contextlib import suppress

@@ -1,12 +1,12 @@
-"""In the broker: stores what a restart must not forget about an attached handler."""
+"""Stores what a restart must not forget about an attached handler."""
 
 from typing import Final
 
 import msgspec
 
-from broker_ext.attach.election import Election, ElectionMemory
-from broker_ext.attach.keeper import Keeper, MissedMessages
-from broker_ext.attach.turns import HandlerTurns
+from broker_ext.attach.broker_side.election import Election, ElectionMemory
+from broker_ext.attach.broker_side.host_turns import HandlerTurns
+from broker_ext.attach.broker_side.keeper import Keeper, MissedMessages
 from broker_ext.broker import Broker
 from broker_ext.handlers.status import HostTurn
 from storage.api import DropState, StateKind

@@ -1,13 +1,13 @@
-"""In the broker: reports an absent or crashing program, and processes of different versions."""
+"""Reports an absent or crashing program, and processes of different versions."""
 
 import logging
 from collections.abc import Iterable
 from math import inf
 from typing import Final
 
-from broker_ext.attach.election import Applicant, Election
-from broker_ext.attach.handover import AttachedHandler
-from broker_ext.attach.kept_filters import DEPLOY_S, is_covered
+from broker_ext.attach.broker_side.election import Applicant, Election
+from broker_ext.attach.broker_side.handover import AttachedHandler
+from broker_ext.attach.broker_side.kept_filters import DEPLOY_S, is_covered
 from broker_ext.inline.failures import Failures
 from broker_ext.metrics.events import text_of
 from broker_ext.metrics.problem_kinds import ProblemKind

@@ -1,4 +1,4 @@
-"""In the broker: the temporary subscriptions on one connection of a program.
+"""The temporary subscriptions on one connection of a program.
 
 Each is the ``InlineClient`` of an embedded subscription. The program asks for messages when it has
 none left, so the backlog of a slow reader stays in its session, under the session's limits.

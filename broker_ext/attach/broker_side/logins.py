@@ -1,4 +1,4 @@
-"""In the broker: asks the login function of an attached program, and fails closed.
+"""Asks the login function of an attached program, and fails closed.
 
 Logins go to the newest process with the version and the host that run the handlers. Otherwise they
 stay on one host while that host has a program. So a canary or a laptop does not get them at once.

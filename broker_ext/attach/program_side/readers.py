@@ -1,4 +1,4 @@
-"""In the program: temporary subscriptions. ``feeds`` is the other end.
+"""Temporary subscriptions. ``feeds`` is the other end.
 
 The subscriptions of one event loop share a connection, from the first to the last of them. So they
 need no start, and their messages never wait in front of a handler's call or of a publish.
@@ -13,8 +13,8 @@ from itertools import count
 from typing import Final
 
 from broker_ext.attach import frames
-from broker_ext.attach.errors import BrokerUnavailable
 from broker_ext.attach.link import ALIVE_S, SILENCE_S, LinkLost, ProgramLink
+from broker_ext.attach.program_side.errors import BrokerUnavailable
 from broker_ext.inline.call import CallContext
 from broker_ext.inline.delivery import SUCCESS, InlineDelivery
 from broker_ext.inline.failures import log_invalid_payload

@@ -1,4 +1,4 @@
-"""In the program: keeps its functions attached from the start to the stop, also to a new broker."""
+"""Keeps a program's functions attached from the start to the stop, also to a new broker."""
 
 import asyncio
 import logging
@@ -12,8 +12,8 @@ from typing import Final, Protocol
 from broker_ext.access.errors import LoginCheckError, LoginRefusedError
 from broker_ext.admin.errors import CannotOperate, NoAnswer, NoBroker
 from broker_ext.attach import frames
-from broker_ext.attach.calls import ProgramCalls
 from broker_ext.attach.link import ALIVE_S, PUBLISHES_MAX, SILENCE_S, LinkLost, ProgramLink
+from broker_ext.attach.program_side.calls import ProgramCalls
 from broker_ext.attach.protections import NO_PROTECTIONS, Protections
 from broker_ext.config.settings import Settings
 from broker_ext.handlers.blocking import BlockingWatch

@@ -1,4 +1,4 @@
-"""In the broker: looks after the messages of the filters that a handler keeps for other processes.
+"""Looks after the messages of the filters that a handler keeps for other processes.
 
 The running process does not want those messages, so they are *set aside* as dead letters
 (``inline.unwanted``). They return when a process with their filter runs the handler
@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from broker_ext.attach.election import Election
-from broker_ext.attach.kept_filters import DEPLOY_S
-from broker_ext.attach.turns import HandlerTurns
+from broker_ext.attach.broker_side.election import Election
+from broker_ext.attach.broker_side.host_turns import HandlerTurns
+from broker_ext.attach.broker_side.kept_filters import DEPLOY_S
 from broker_ext.broker import Broker
 from broker_ext.history.program_gaps import ProgramGap
 from broker_ext.history.program_notices import gap_notice, notify_online

@@ -1,4 +1,4 @@
-"""In the program: connects to one of the IP addresses of a name, as RFC 8305 suggests.
+"""Connects to one of the IP addresses of a name, as RFC 8305 suggests.
 
 aiohappyeyeballs needs an event loop, which a blocking call cannot run under gevent or in a loop.
 """

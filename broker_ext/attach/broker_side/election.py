@@ -1,7 +1,7 @@
 """Chooses the process that runs a handler. This module does no I/O, and reads no clock.
 
 The broker cannot tell a canary from a deploy, or a leftover from a rollback. So the choice is a
-guess, no process is barred, and a wrong guess must lose no message (``attach.kept_filters``).
+guess, no process is barred, and a wrong guess must lose no message (``kept_filters``).
 
 1. The version with the most processes gets the handler. In a tie, the handler stays with its
    version, the *owner*. A running process of the owner yields only to a version that has had the
@@ -21,7 +21,7 @@ from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
-from broker_ext.attach.kept_filters import DEPLOY_S, KeptFilters
+from broker_ext.attach.broker_side.kept_filters import DEPLOY_S, KeptFilters
 from broker_ext.handlers.status import process_name
 
 PATIENCE_S_MAX: Final = 480.0

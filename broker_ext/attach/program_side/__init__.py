@@ -1,0 +1,1 @@
+"""What the process of an attached program runs."""
