@@ -23,7 +23,10 @@ class Destination(Protocol):
 
     @property
     def account(self) -> bytes:
-        """The address and the credentials, as of the last ``read_files``. Contains secrets."""
+        """The address and the credentials, as of the last ``read_files``. Contains secrets.
+
+        It is b"" after ``pause``.
+        """
         ...
 
     async def open(
@@ -42,6 +45,10 @@ class Destination(Protocol):
 
         Raises ValueError, which names the unusable file, and then changes nothing.
         """
+        ...
+
+    def pause(self, reason: str) -> None:
+        """Send nothing until ``read_files``. Call this instead of the first ``read_files``."""
         ...
 
     def renewed(self, clock: Clock) -> Destination:

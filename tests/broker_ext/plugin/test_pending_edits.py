@@ -219,7 +219,7 @@ def test_each_option_has_a_role_for_the_account_or_is_known_to_have_none(section
 
 def in_use(service):
     """The credentials of a broker with the options of ``with_each_part``, as text."""
-    (keys,), credentials = service._access.signing_keys, service._credentials
+    (keys,), credentials = service._access.signing_keys, service.credentials
     accounts = [sink.sender.account for sink in service.broker.sinks.sinks]
     return repr((accounts, credentials.diallers["hub"].password, keys.proxy.password))
 
