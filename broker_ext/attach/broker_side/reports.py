@@ -118,7 +118,7 @@ def _versions_text(election: Election, standby: Applicant, clock: Clock) -> str:
     kept = {name for name in election.kept if not is_covered(name, running.filters)}
     subscribed = election.filters.current
     if added := sorted(name for name in standby.filters if not is_covered(name, subscribed)):
-        text += f" The filters {added} take effect only when the standby runs the handler."
+        text += f" No message of the filters {added} is queued until the standby runs the handler."
     for one in election.standbys:
         if filters := sorted(name for name in kept if is_covered(name, one.filters)):
             kept.difference_update(filters)

@@ -157,7 +157,7 @@ async def test_a_leftover_that_keeps_the_handler_from_a_new_version_is_reported(
     assert row["why"].startswith(f"version {new_version} has never had the handler")
     assert f"If version {old_version} is a leftover, stop process {PID} on other." in text
     assert f"version {new_version}, stop processes {PID} on web, {PID} on web." in text
-    assert "['m/#'] take effect only" in text
+    assert "No message of the filters ['m/#'] is queued" in text
     assert not has_filter(broker)
     await leftover.stop()
     await runs(broker, *new)
