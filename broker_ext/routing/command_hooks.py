@@ -23,6 +23,10 @@ class CommandHooks(Protocol):
         """The devices that may still acknowledge a command."""
         ...
 
+    def is_in_backlog(self, device: bytes, offset: int) -> bool:
+        """Whether a message of the history is a command to this device without an outcome."""
+        ...
+
     async def subscribed(self, device: bytes) -> bool:
         """Serve a device of ``queues`` that has subscribed. Returns whether a command was sent."""
         ...

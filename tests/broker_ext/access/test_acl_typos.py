@@ -18,6 +18,7 @@ from tests.broker_ext.access.typos import (
     reload,
     serving,
 )
+from tests.broker_ext.commands.steps import outcome, send
 from tests.support.retention import run_retention
 from tests.support.waiting import until
 
@@ -102,6 +103,58 @@ async def test_a_device_that_returns_during_a_typo_keeps_its_backlog(subscribes)
         await reload(broker, GOOD)
         await visit(broker, [*QUEUED, b"while it sleeps"])
         assert ("acl_drops", "meter") not in await problems(broker)
+
+
+@pytest.mark.parametrize("backlog", [[], QUEUED])
+async def test_a_command_that_a_newer_message_has_moved_into_the_backlog_is_kept(backlog):
+    async with serving() as broker:
+        await queue(broker, payloads=backlog)
+        await send(broker, "open", device="meter", topic=TOPIC.decode())
+        await reload(broker, TYPO)
+        await publish(broker, b"denied")
+        await visit(broker)
+        traced = await trace(broker.core, offset=len(backlog) + 1)
+        assert "denial_grace" in traced["subscribers"][0]["why"]
+    async with serving() as broker:
+        await visit(broker, [*backlog, b"open"])
+        assert await outcome(broker, "open") == "delivered"
+
+
+async def test_a_command_to_another_device_is_not_revealed():
+    async with serving(GOOD + "topic read to/door/#\n") as broker:
+        await leave(broker, await broker.subscriber(b"door", b"to/door/#"), b"door")
+        await queue(broker, b"to/door/#", payloads=[])
+        await publish(broker, b"kept", topic=b"to/door/order")
+        await reload(broker, GOOD)
+        await send(broker, "open", topic="to/door/order")
+        await publish(broker, b"denied", topic=b"to/door/order")
+        await visit(broker)
+        await reload(broker, GOOD + "topic read to/door/#\n")
+        await visit(broker, [b"kept"])
+
+
+async def test_a_group_goes_on_queuing_while_its_connected_member_is_denied():
+    async with serving() as broker:
+        meter = await broker.subscriber(b"meter", b"$share/g/" + FILTER)
+        await reload(broker, TYPO)
+        await until(lambda: b"meter" in broker.core.losses.denied)
+        await publish(broker, *QUEUED)
+        await meter.quiet()
+        await reload(broker, GOOD)
+        assert await meter.payloads(len(QUEUED)) == QUEUED
+
+
+async def test_forget_discards_what_a_group_has_queued_during_a_revocation():
+    async with serving() as broker:
+        await broker.subscriber(b"meter", b"$share/g/" + FILTER)
+        await reload(broker, TYPO)
+        await until(lambda: b"meter" in broker.core.losses.denied)
+        await publish(broker, b"denied")
+        assert await broker.core.forget(b"meter")
+        await reload(broker, GOOD)
+        meter = await broker.subscriber(b"meter", b"$share/g/" + FILTER)
+        await publish(broker, b"allowed")
+        assert await meter.payloads(1) == [b"allowed"]
 
 
 async def test_queued_qos_0_is_kept_too():
