@@ -19,6 +19,7 @@ from tests.broker_ext.access.typos import (
     serving,
 )
 from tests.broker_ext.commands.steps import outcome, send
+from tests.broker_ext.commands.steps import publish as publish_inline
 from tests.support.retention import run_retention
 from tests.support.waiting import until
 
@@ -155,6 +156,22 @@ async def test_forget_discards_what_a_group_has_queued_during_a_revocation():
         meter = await broker.subscriber(b"meter", b"$share/g/" + FILTER)
         await publish(broker, b"allowed")
         assert await meter.payloads(1) == [b"allowed"]
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_a_subscribe_during_a_typo_gets_only_what_is_still_retained(is_deleted):
+    async with serving() as broker:
+        await queue(broker)
+        await reload(broker, TYPO)
+        meter = await broker.connect(b"meter")
+        await publish_inline(broker, b"retained", TOPIC.decode(), retain=True)
+        await receives(broker, meter, [])
+        assert await meter.subscribe(FILTER) == b"\1"
+        if is_deleted:
+            await publish_inline(broker, b"", TOPIC.decode(), retain=True)
+        await receives(broker, meter, [])
+        await reload(broker, GOOD)
+        await receives(broker, meter, QUEUED if is_deleted else [*QUEUED, b"retained"])
 
 
 async def test_queued_qos_0_is_kept_too():
