@@ -272,11 +272,11 @@ class Election:
         if (rival := self.waiting_version) is None:
             return "no other version is attached"
         if self._owner and running.version != self._owner:
-            return f"it stands in for version {self._owner[:VERSION_SHOWN]}, which has no process"
+            return f"it stands in for version {self._owner[:VERSION_SHOWN]}"
         if sizes[running.version] > sizes[rival.version]:
             return "its version has the most processes"
         if sizes[running.version] == sizes[rival.version]:
-            return f"version {rival.label} has no more processes, and a tie changes nothing"
+            return f"version {rival.label} has as many processes, and a tie changes nothing"
         if rival.version in self._versions:
             return f"version {rival.label} has had more processes for less than {DEPLOY_S:g} s"
         return f"version {rival.label} has never had the handler, and displaces no running process"

@@ -24,7 +24,7 @@ def sentences(site):
         with started(production), started(canary):
             own, other = site.ask("outbox_backlog")[0]["handler"]["versions"]
             yield (
-                f"Version {own} has the handler, because version {other} has no more processes",
+                f"Version {own} has the handler, because version {other} has as many processes",
                 f"Version {other} waits with 1 process",
             )
 
