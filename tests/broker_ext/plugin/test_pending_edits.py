@@ -19,6 +19,7 @@ from broker_ext.config.sinks import SINK_TYPES, BridgeSettings, TlsSettings, Web
 from broker_ext.config.yaml_file import PLUGIN, our_options
 from broker_ext.plugin.pending_edits import PendingEdits
 from tests.broker_ext.admin.control_socket import command
+from tests.broker_ext.plugin.sending_parts import BRIDGE_SINK, HOOK, HUB, ISSUER, PARTS
 from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.promise("P24"), pytest.mark.thorough, pytest.mark.unix_socket]
@@ -70,27 +71,6 @@ async def test_a_reload_keeps_the_credentials_of_a_sink_that_is_losing_a_filter(
         token.write_text("rotated")
         assert await failures() == []
         assert b"rotated" in sink.sender.account
-
-
-PROXY = {"proxy": "http://old:3128", "proxy_auth_file": "secret"}
-ISSUER = {"issuer": "i", "audience": "a", "jwks_url": "https://keys/", **PROXY}
-HOOK = {"type": "webhook", "url": "https://old/path", "filters": ["a"]}
-HUB = {"addresses": ["mqtts://old"], "topics": [{"pattern": "a"}], "username": "ann"}
-BRIDGE_SINK = {"type": "bridge", "host": "old", "filters": ["a"], "username": "ann"}
-PARTS = {
-    "token": {"sinks": {"erp": HOOK | {"header_files": {"Authorization": "secret"}}}},
-    "signature": {"sinks": {"erp": HOOK | {"secret_file": "secret"}}},
-    "certificate": {"sinks": {"erp": HOOK | {"tls": {"cert_file": "secret"}}}},
-    "proxy": {"sinks": {"erp": HOOK | PROXY | {"url": "https://vendor/"}}},
-    "bridge sink": {"sinks": {"erp": BRIDGE_SINK | {"password_file": "secret"}}},
-    "bridge": {"bridges": {"hub": HUB | {"password_file": "secret"}}},
-    "bridge certificate": {"bridges": {"hub": HUB | {"tls": {"cert_file": "secret"}}}},
-    "cluster": {
-        "cluster": {"name": "a", "servers": ["nats://u:path@old"], "credentials": "secret"}
-    },
-    "jwt": {"access": {"jwt": ISSUER}},
-    "jwt of a listener": {"access": {"listeners": {"default": {"jwt": ISSUER}}}},
-}
 
 
 @pytest.fixture

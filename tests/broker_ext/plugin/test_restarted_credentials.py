@@ -11,7 +11,7 @@ from broker_ext.config.settings import read_settings
 from broker_ext.config.yaml_file import PLUGIN
 from broker_ext.plugin.credentials import PAUSED, SentCredentials
 from tests.broker_ext.admin.control_socket import command
-from tests.broker_ext.plugin.test_pending_edits import PARTS
+from tests.broker_ext.plugin.sending_parts import PARTS
 from tests.broker_ext.shards.served import served
 from tests.broker_ext.sinks.receiver import answering
 from tests.support.ports import free_port
