@@ -106,7 +106,8 @@ class Election:
         self._versions: list[str] = []
         """Those that have had the handler, the least recent first."""
         self._fresh: set[Applicant] = set()
-        """Those that have started while nobody had the handler. They go before standbys."""
+        """Those that look like a deploy, and go before standbys. They have started while nobody
+        had the handler, or have followed a process of their host within DEPLOY_S of their start."""
         self._outnumbered_s = inf
         """Since when another version has a better claim than the owner."""
         self._streak = False, 0.0
@@ -162,11 +163,12 @@ class Election:
         first = max(self._entitled(now_s), key=self._rank, default=None)
         if first is None or (first.is_returning and not have_all_returned):
             return None
+        is_deployed = first.host == self.last.host and now_s - first.started_s < DEPLOY_S
+        self._fresh = {first} if is_deployed else self._fresh & {first}
         self.running = self.last = first
         self._owner = self._owner or first.version
         others = [one for one in self._versions if one != first.version]
         self._versions = [*others, first.version][-VERSIONS_MAX:]
-        self._fresh &= {first}
         self._streak = False, now_s
         self._relieved, self._failed = self._failed, None
         self.filters.begin(first.filters)

@@ -110,6 +110,23 @@ def test_a_single_process_of_another_version_stands_in_for_half_a_minute(machine
     assert machine.running.version == runs
 
 
+@pytest.mark.parametrize(
+    ("host", "waited_s", "runs"),
+    [("a", 1, "v2"), ("a", 2 * DEPLOY_S, "v3"), ("laptop", 1, "v3")],
+    ids=["a rolling deploy", "a canary", "a laptop"],
+)
+def test_a_third_version_displaces_a_stand_in_unless_that_was_just_deployed(
+    machine, host, waited_s, runs
+):
+    production = machine.start("v1", "a")
+    machine.start("v2", host)
+    machine.wait(waited_s)
+    machine.stop(production)
+    machine.start("v3", "a")
+    machine.wait(100)
+    assert machine.running.version == runs
+
+
 def test_a_restart_of_the_broker_does_not_promote_a_stand_in(machine):
     production = machine.start("v1")
     machine.start("narrow")
