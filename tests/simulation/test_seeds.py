@@ -61,7 +61,7 @@ def test_timers_keep_their_promises_through_faults(simulate):
 @pytest.mark.promise("P25")
 @pytest.mark.parametrize(
     ("kind", "last"),
-    [("single", 160), ("handlers", 20), ("attached", 28), ("remote", 30), ("cluster", 15)],
+    [("single", 160), ("handlers", 20), ("attached", 36), ("remote", 30), ("cluster", 15)],
 )
 def test_commands_keep_their_promise_through_faults(simulate, kind, last):
     _, printed = simulate(f"1-{last}", "--kind", kind, "--having", "commands", "--reach")
