@@ -102,7 +102,7 @@ def _true_outcomes(evidence, handler, calls, answer):
         yield "dead letter"
     has_new_filter = kept_filters.may_have_new_filter(evidence, handler, message, answer.at)
     if evidence.grants(exemptions.SUBSCRIBED_AGAIN if has_new_filter else None):
-        yield "not subscribed then"
+        yield from ("not subscribed then", None)  # None while the filter has not begun again
     is_settled = handler.is_settled(calls[-1], answer.at)
     if not (is_final or (is_settled and time.by(calls[-1].ended) < answer.since)):
         yield from ("waits", "under way")
