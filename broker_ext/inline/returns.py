@@ -95,7 +95,7 @@ class Returns:
         while not has_left() and (letters := await store.outbox.dead_letters(self._queue, after)):
             after = place_of(letters[-1])
             for letter in (one for one in letters if _may_return(one, subscriptions, now_ms)):
-                if _matches(filters, letter):
+                if matches_letter(filters, letter):
                     due.append((letter.first_id or letter.id, letter.id))
                     # Reissue keeps an expiry only if that follows the date.
                     date_ms = min(date_ms, letter.created_ms, RetryEnvelope.of(letter).arrived_ms)
@@ -122,10 +122,11 @@ class Returns:
 def _may_return(letter: Message, subscriptions: Iterable[Subscription], now_ms: int) -> bool:
     unbroken = (one.filter for one in subscriptions if one.from_offset < letter.offset)
     return is_set_aside(letter) and (
-        now_ms - letter.ended_ms < DAY_MS or _matches(unbroken, letter)
+        now_ms - letter.ended_ms < DAY_MS or matches_letter(unbroken, letter)
     )
 
 
-def _matches(filters: Iterable[bytes], letter: Message) -> bool:
+def matches_letter(filters: Iterable[bytes], letter: Message) -> bool:
+    """Return whether a dead letter has a body whose topic matches one of the filters."""
     body = letter.message
     return body is not None and any(matches(name, body.topic) for name in filters)

@@ -19,14 +19,14 @@ from broker_ext.history.program_gaps import ProgramGap
 from broker_ext.history.program_notices import gap_notice, notify_online
 from broker_ext.history.record import Record
 from broker_ext.inline.client import InlineClient
-from broker_ext.inline.returns import ACTOR
+from broker_ext.inline.returns import ACTOR, matches_letter
 from broker_ext.inline.unwanted import is_quiet, near_limit
 from broker_ext.outbox.amount import Amount
 from broker_ext.outbox.surplus import place_of
 from storage.api.errors import ReissueRefused, StoreError
 from storage.api.outbox import Drop, Message
 from storage.system.tasks import Tasks
-from storage.topics.filters import covers, matches
+from storage.topics.filters import covers
 
 DOUBT_MS: Final = 2 * DEPLOY_S * 1000
 """A filter that is named for this long after a missed message is not just ending in a deploy."""
@@ -128,7 +128,9 @@ class Keeper:
             await committer.barrier()
             while letters := await committer.store.outbox.dead_letters(queue, after):
                 after = place_of(letters[-1])
-                spare = (one for one in letters if is_quiet(one) and not _matches(needed, one))
+                spare = (
+                    one for one in letters if is_quiet(one) and not matches_letter(needed, one)
+                )
                 await asyncio.gather(*map(self._drop, spare))
             self._cleared_for = needed
 
@@ -139,7 +141,3 @@ class Keeper:
     def stop(self) -> None:
         """Note that the running process leaves the handler."""
         self._clearing.cancel_nowait()
-
-
-def _matches(filters: Iterable[bytes], letter: Message) -> bool:
-    return (body := letter.message) is not None and any(matches(f, body.topic) for f in filters)
